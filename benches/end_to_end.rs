@@ -237,10 +237,10 @@ impl Framed {
               Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n",
         )?;
         let mut line = String::new();
-        let mut answer = BufReader::with_capacity(1, socket.try_clone()?);
+        let mut response = BufReader::with_capacity(1, socket.try_clone()?);
         while line != "\r\n" {
             line.clear();
-            answer.read_line(&mut line)?;
+            response.read_line(&mut line)?;
         }
         Ok(Framed { socket, decoder: Decoder::new(false, false) })
     }
@@ -468,12 +468,12 @@ fn request_reply(server: &Server, requests: usize) -> Fallible<usize> {
     let request = b"PUB bench.service bench.inbox 2\r\nhi\r\n";
     let delivered = b"MSG bench.service 1 bench.inbox 2\r\nhi\r\n".len();
     let reply = b"PUB bench.inbox 2\r\nho\r\n";
-    let answered = b"MSG bench.inbox 1 2\r\nho\r\n".len();
+    let replied = b"MSG bench.inbox 1 2\r\nho\r\n".len();
     for _ in 0..requests {
         requester.send(request)?;
         responder.skip(delivered)?;
         responder.send(reply)?;
-        requester.skip(answered)?;
+        requester.skip(replied)?;
     }
     Ok(requests * 2)
 }

@@ -73,7 +73,7 @@ impl Running {
             http_port: Port::RANDOM,
             ..Options::default()
         };
-        options.set_baseline();
+        options.apply_defaults();
         let server = Server::new(Arc::new(options), Arc::new(Logger::new())).expect("a server");
         server.start().expect("it starts");
         let address = server.address().expect("it listens");
@@ -185,13 +185,13 @@ fn beside(
     group: &mut BenchmarkGroup<'_, WallTime>,
     name: &str,
     address: SocketAddr,
-    meanwhile: impl FnOnce(&AtomicBool) + Send,
+    store_queue: impl FnOnce(&AtomicBool) + Send,
 ) {
     let mut publisher = connect(address, "");
     let mut subscriber = connect(address, "SUB measured 7\r\n");
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| meanwhile(&stop));
+        scope.spawn(|| store_queue(&stop));
         group.bench_function(name, |b| {
             b.iter_custom(|times| {
                 (0..times).map(|_| deliver(&mut publisher, &mut subscriber)).sum()

@@ -27,7 +27,7 @@ type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// Messages with QoS 1 that a publisher does not wait for.
 const IN_FLIGHT: usize = 512;
 /// Devices that connect at the same time.
-const CONNECTING_AT_ONCE: usize = 100;
+const MAX_CONNECTING: usize = 100;
 /// File descriptors that the server needs besides those of connections that stay.
 const RESERVED_FILES: usize = 500;
 /// How long connections are idle before their memory is read. By then the store has dropped its cache of session
@@ -128,15 +128,15 @@ fn connect(address: SocketAddr, id: usize) -> Fallible<TcpStream> {
     stream.set_nodelay(true)?;
     let id = format!("{id:08}");
     stream.write_all(&packet(0x10, &[b"\0\x04MQTT\x04\x02\0\0\0\x08", id.as_bytes()]))?;
-    let mut answer = [0; 4];
-    stream.read_exact(&mut answer)?;
-    if answer == [0x20, 2, 0, 0] { Ok(stream) } else { Err("not connected".into()) }
+    let mut response = [0; 4];
+    stream.read_exact(&mut response)?;
+    if response == [0x20, 2, 0, 0] { Ok(stream) } else { Err("not connected".into()) }
 }
 
 fn subscribe(stream: &mut TcpStream, qos: u8) -> Fallible<()> {
     stream.write_all(&packet(0x82, &[&[0, 1, 0, 5], b"bench", &[qos]]))?;
-    let mut answer = [0; 5];
-    Ok(stream.read_exact(&mut answer)?)
+    let mut response = [0; 5];
+    Ok(stream.read_exact(&mut response)?)
 }
 
 /// One publisher, and subscribers that acknowledge what they get.
@@ -177,7 +177,7 @@ fn flow(server: &Server, subs: usize, qos: u8, size: usize, messages: usize) -> 
     let mut stream = connect(server.address, 0)?;
     let payload = vec![b'x'; size];
     start.wait();
-    let mut answers = vec![0; 4 * IN_FLIGHT];
+    let mut responses = vec![0; 4 * IN_FLIGHT];
     for first in (0..messages).step_by(IN_FLIGHT) {
         let count = IN_FLIGHT.min(messages - first);
         let mut out = Vec::with_capacity(count * (size + 16));
@@ -188,11 +188,11 @@ fn flow(server: &Server, subs: usize, qos: u8, size: usize, messages: usize) -> 
         }
         stream.write_all(&out)?;
         if qos > 0 {
-            stream.read_exact(&mut answers[..4 * count])?;
+            stream.read_exact(&mut responses[..4 * count])?;
         }
     }
     stream.write_all(&[0xc0, 0])?;
-    stream.read_exact(&mut answers[..2])?;
+    stream.read_exact(&mut responses[..2])?;
     for reader in readers {
         reader.join().map_err(|_| "a subscriber failed")??;
     }
@@ -216,17 +216,17 @@ fn connect_devices(
         let mut stream = TcpStream::from(socket);
         let id = format!("{n:08}");
         stream.write_all(&packet(0x10, &[b"\0\x04MQTT\x04\0\0\0\0\x08", id.as_bytes()]))?;
-        let mut answer = [0; 5];
-        stream.read_exact(&mut answer[..4])?;
-        if answer[..4] != [0x20, 2, u8::from(known), 0] {
-            return Err(format!("{id}: CONNACK {answer:?}").into());
+        let mut response = [0; 5];
+        stream.read_exact(&mut response[..4])?;
+        if response[..4] != [0x20, 2, u8::from(known), 0] {
+            return Err(format!("{id}: CONNACK {response:?}").into());
         }
         if !known {
             let topic = format!("device/{id}");
             stream.write_all(&packet(0x82, &[&[0, 1, 0, 15], topic.as_bytes(), &[qos]]))?;
-            stream.read_exact(&mut answer)?;
-            if answer != [0x90, 3, 0, 1, qos] {
-                return Err(format!("{id}: SUBACK {answer:?}").into());
+            stream.read_exact(&mut response)?;
+            if response != [0x90, 3, 0, 1, qos] {
+                return Err(format!("{id}: SUBACK {response:?}").into());
             }
         }
         if n < kept {
@@ -249,14 +249,14 @@ impl Fleet {
     fn new(count: usize, qos: u8) -> Fallible<Fleet> {
         let (_, files) = getrlimit(Resource::RLIMIT_NOFILE)?;
         setrlimit(Resource::RLIMIT_NOFILE, files, files)?;
-        let most = usize::try_from(files).unwrap_or(usize::MAX).saturating_sub(RESERVED_FILES);
-        Ok(Fleet { count, kept: count.min(most), qos })
+        let max = usize::try_from(files).unwrap_or(usize::MAX).saturating_sub(RESERVED_FILES);
+        Ok(Fleet { count, kept: count.min(max), qos })
     }
 
-    /// Connects all devices, [`CONNECTING_AT_ONCE`] at a time. Each thread has a loopback address of its own: above
+    /// Connects all devices, [`MAX_CONNECTING`] at a time. Each thread has a loopback address of its own: above
     /// 14,000 connections from one address, Linux searches longer for a free port than the server takes for a session.
     fn connect(self, address: SocketAddr, known: bool) -> Fallible<Vec<TcpStream>> {
-        let each = self.count.div_ceil(CONNECTING_AT_ONCE);
+        let each = self.count.div_ceil(MAX_CONNECTING);
         let start = |(first, host): (usize, u8)| {
             let (numbers, source) = (first..self.count.min(first + each), [127, 0, 1, host].into());
             thread::spawn(move || connect_devices(address, numbers, source, self, known))

@@ -5,9 +5,9 @@
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use nats_server::base::config::options::auth::{Permissions as Configured, SubjectPermission};
+use nats_server::core::auth::delivery_filter::DeliveryFilter;
+use nats_server::core::auth::permission_cache::PermissionCache;
 use nats_server::core::auth::permissions::Permissions;
-use nats_server::core::auth::screen::Screen;
-use nats_server::core::auth::verdicts::Verdicts;
 use std::hint::black_box;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn publish(c: &mut Criterion) {
     for entries in [1, 10, 1000] {
         let permissions = permissions(entries);
         let subject = b"orders.0.created.eu".as_slice();
-        let mut verdicts = Verdicts::new(128);
+        let mut verdicts = PermissionCache::new(128);
         group.bench_function(BenchmarkId::new("cached/entries", entries), |b| {
             b.iter(|| verdicts.get(black_box(subject), b"", || permissions.may_publish(subject)));
         });
@@ -38,10 +38,12 @@ fn deliver(c: &mut Criterion) {
     let deny = vec!["orders.*.secret".to_owned()];
     let subscribe = Some(SubjectPermission { allow: None, deny });
     let permissions = Permissions::compile(&Configured { subscribe, ..Configured::default() }).0;
-    let mut screen = Screen::new(Arc::new(permissions));
-    screen.hold_denied();
+    let mut delivery_filter = DeliveryFilter::new(Arc::new(permissions));
+    delivery_filter.hold_denied();
     let subject = b"orders.0.created".as_slice();
-    c.bench_function("delivery_check", |b| b.iter(|| screen.passes(black_box(subject), b"")));
+    c.bench_function("delivery_check", |b| {
+        b.iter(|| delivery_filter.passes(black_box(subject), b""))
+    });
 }
 
 criterion_group!(benches, publish, deliver);

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 const PAYLOAD_BYTES: usize = 128;
 /// How long anything may take before the bench gives up.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 struct Cluster {
     servers: Vec<Server>,
@@ -74,9 +74,9 @@ impl Cluster {
         let complaint = |place: &Place| -> Fallible<Option<String>> {
             let mut socket = TcpStream::connect(place.monitoring)?;
             socket.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
-            let mut answer = String::new();
-            socket.read_to_string(&mut answer)?;
-            Ok((answer.get(9..12) != Some("200")).then_some(answer))
+            let mut response = String::new();
+            socket.read_to_string(&mut response)?;
+            Ok((response.get(9..12) != Some("200")).then_some(response))
         };
         let mut last = None;
         let waited = until("health", || {
@@ -120,7 +120,7 @@ impl Cluster {
 fn until(what: &str, mut holds: impl FnMut() -> bool) -> Fallible<()> {
     let began = Instant::now();
     while !holds() {
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > TIMEOUT {
             return Err(format!("gave up waiting for {what}").into());
         }
         thread::sleep(Duration::from_millis(100));
@@ -251,7 +251,7 @@ fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
             if client.requests(1, [message("S")].into_iter()).is_ok() {
                 longest = longest.max(acknowledged.elapsed());
                 acknowledged = Instant::now();
-            } else if began.elapsed() > PATIENCE {
+            } else if began.elapsed() > TIMEOUT {
                 return Err("the stream takes no messages".into());
             }
             thread::sleep(Duration::from_millis(2));

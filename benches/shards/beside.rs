@@ -12,11 +12,12 @@ mod replicated;
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
 use jetstream::api::responses::AccountLimits;
-use jetstream::server::{AccountFacts, shard_of_stream, usage::UNTIERED};
+use jetstream::shard::accounts::usage::UNTIERED;
+use jetstream::shard::{AccountSpec, shard_of_stream};
 use nats_server::core::internal::{Outgoing, Wake};
 use nats_server::server::Server;
 use nats_server::services::jetstream::LongestStep;
-use nats_server::services::monitor::jsz::{Asked, JszOptions, jsz};
+use nats_server::services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -174,15 +175,15 @@ impl Publisher {
 
     fn ask(&mut self, call: &str, body: &str) -> Fallible<serde_json::Value> {
         self.send(&format!("$JS.API.STREAM.{call}.{LARGE}"), body.as_bytes())?;
-        let [.., answer] = self.messages()?.pop().ok_or("no answer")?;
-        Ok(serde_json::from_slice(&answer)?)
+        let [.., response] = self.messages()?.pop().ok_or("no answer")?;
+        Ok(serde_json::from_slice(&response)?)
     }
 
-    /// Sends a request, and waits for so many answers.
-    fn ask_for(&mut self, subject: &str, body: &str, mut answers: usize) -> Fallible<()> {
+    /// Sends a request, and waits for so many replies.
+    fn ask_for(&mut self, subject: &str, body: &str, mut responses: usize) -> Fallible<()> {
         self.send(subject, body.as_bytes())?;
-        while answers > 0 {
-            answers = answers.saturating_sub(self.receive()?);
+        while responses > 0 {
+            responses = responses.saturating_sub(self.receive()?);
         }
         Ok(())
     }
@@ -268,7 +269,7 @@ fn stop_account(server: &Server) -> Fallible<()> {
 }
 
 fn start_account(server: &Server) -> Fallible<()> {
-    let facts = AccountFacts {
+    let facts = AccountSpec {
         name: "BULK".to_owned(),
         limits: Some([(UNTIERED.to_owned(), AccountLimits::UNLIMITED)].into()),
         is_system: false,
@@ -279,7 +280,7 @@ fn start_account(server: &Server) -> Fallible<()> {
 }
 
 /// Changes accounts as a reload does, and waits for it.
-fn set_accounts(server: &Server, accounts: Vec<AccountFacts>) -> Fallible<()> {
+fn set_accounts(server: &Server, accounts: Vec<AccountSpec>) -> Fallible<()> {
     let (done, is_done) = std::sync::mpsc::channel();
     server
         .jetstream()
@@ -423,12 +424,14 @@ fn reads(
         (config["allow_direct"], config["max_msgs_per_subject"]) = (true.into(), 5.into());
         bulk.request("CREATE", &config.to_string())?;
         bulk.flood(messages, |publisher, n| publisher.send(&key(n), &PAYLOAD[..16]))?;
-        let mut measure = |name: &str, requests: Vec<(String, String)>, answers: usize| {
+        let mut measure = |name: &str, requests: Vec<(String, String)>, responses: usize| {
             if storage == "file" {
                 make_cold(bench.server, store)?;
             }
             bench.measure(&format!("reads/{storage}/{name}"), || {
-                requests.iter().try_for_each(|(subject, body)| bulk.ask_for(subject, body, answers))
+                requests
+                    .iter()
+                    .try_for_each(|(subject, body)| bulk.ask_for(subject, body, responses))
             })
         };
         let gets = |count: usize, body: &dyn Fn(usize) -> String| {
@@ -567,7 +570,8 @@ fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<
     let stream = |n| (format!("$JS.API.STREAM.CREATE.S{n}"), format!(r#"{{"name":"S{n}"}}"#));
     bench.measure("crowd/create_streams", || bulk.request_all((0..count / 5).map(stream)))?;
     bulk.fill(count.next_multiple_of(BURST) * 10)?;
-    let wanted = Asked { consumers: true, config: true, ..Asked::default() }.into();
+    let wanted =
+        RequestedDetails { consumers: true, config: true, ..RequestedDetails::default() }.into();
     bench.measure("crowd/jsz", || Ok(jsz(server, &JszOptions { leader_only: false, wanted })?))?;
     for call in
         ["STREAM.NAMES", "STREAM.LIST", "CONSUMER.NAMES.LARGE", "CONSUMER.LIST.LARGE", "INFO"]

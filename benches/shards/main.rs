@@ -59,21 +59,21 @@ impl Publisher {
         if is_taken { Ok(()) } else { Err(format!("nobody takes {subject}").into()) }
     }
 
-    /// Waits for answers, and counts them. A status is none: a consumer's new leader may end a finished pull request.
+    /// Waits for replies, and counts them. A status is none: a consumer's new leader may end a finished pull request.
     fn receive(&mut self) -> Fallible<usize> {
         if self.context.wait(Some(Instant::now() + Duration::from_secs(60))) != Wake::Messages {
             return Err("no answer".into());
         }
-        let mut answers = 0;
+        let mut responses = 0;
         while let Some(batch) = self.context.next_batch() {
             let is_error = |body: &[u8]| memchr::memmem::find(body, b"\"error\"").is_some();
-            if let Some(answer) = batch.iter().last().filter(|answer| is_error(answer.body)) {
-                return Err(String::from_utf8_lossy(answer.body).into());
+            if let Some(response) = batch.iter().last().filter(|response| is_error(response.body)) {
+                return Err(String::from_utf8_lossy(response.body).into());
             }
-            answers += batch.iter().filter(|it| !it.header.starts_with(b"NATS/1.0 409")).count();
+            responses += batch.iter().filter(|it| !it.header.starts_with(b"NATS/1.0 409")).count();
             self.context.settle(batch);
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     fn request(&mut self, call: &str, body: &str) -> Fallible<()> {
@@ -91,7 +91,7 @@ fn start(store: &std::path::Path, rest: &str) -> Fallible<Arc<Server>> {
     );
     let mut options = Options::default();
     options.load_text(&ProcessEnvironment, &text).map_err(|error| error.to_string())?;
-    options.set_baseline();
+    options.apply_defaults();
     let server = Server::new(Arc::new(options), Arc::new(Logger::new()))?;
     server.start()?;
     Ok(server)

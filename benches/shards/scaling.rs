@@ -6,7 +6,7 @@
 //! of the other two. It then runs those two at the same time, which shows what the machine allows when nothing is shared.
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, start};
-use jetstream::server::shard_of_stream;
+use jetstream::shard::shard_of_stream;
 use nats_server::server::Server;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -181,14 +181,14 @@ impl Client {
                 self.stream.write_all(batch.as_bytes())?;
                 batch.clear();
                 while waiting > window / 2 {
-                    self.answer()?;
+                    self.respond()?;
                     waiting -= 1;
                 }
             }
         }
         self.stream.write_all(batch.as_bytes())?;
         for _ in 0..waiting {
-            self.answer()?;
+            self.respond()?;
         }
         Ok(())
     }
@@ -214,11 +214,11 @@ impl Client {
         Ok(())
     }
 
-    pub fn answer(&mut self) -> Fallible<()> {
-        let answer = String::from_utf8(self.message()?.payload)?;
-        // An answer without a payload is a status: no responders.
-        if answer.trim().is_empty() || answer.contains("\"error\"") {
-            Err(answer.into())
+    pub fn respond(&mut self) -> Fallible<()> {
+        let response = String::from_utf8(self.message()?.payload)?;
+        // A reply without a payload is a status: no responders.
+        if response.trim().is_empty() || response.contains("\"error\"") {
+            Err(response.into())
         } else {
             Ok(())
         }

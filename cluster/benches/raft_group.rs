@@ -22,7 +22,7 @@ use jetstream::config::StorageType;
 use jetstream::disk::RealDisk;
 use jetstream::metadata::Metadata;
 use jetstream::store::RandomSource;
-use jetstream::time::Timestamp;
+use jetstream::util::time::Timestamp;
 
 /// As in the server.
 #[global_allocator]

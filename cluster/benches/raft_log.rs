@@ -19,9 +19,9 @@ use cluster::raft::types::{
 use jetstream::config::StorageType;
 use jetstream::disk::RealDisk;
 use jetstream::metadata::Metadata;
-use jetstream::server::{Secrets, Spread};
+use jetstream::shard::{ParallelFor, Secrets};
 use jetstream::store::RandomSource;
-use jetstream::time::Timestamp;
+use jetstream::util::time::Timestamp;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
@@ -43,7 +43,7 @@ fn secrets() -> Secrets {
     Arc::new(|| Box::new(Zeros))
 }
 
-fn spread() -> Spread {
+fn spread() -> ParallelFor {
     Arc::new(|count, call| (0..count).for_each(call))
 }
 

@@ -2,10 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod entries;
 pub mod links;
 pub mod meta;
 pub mod raft;
-pub mod replica;
-pub mod server;
-#[cfg(any(test, feature = "simulation"))]
-pub mod sim;
+pub mod shard;

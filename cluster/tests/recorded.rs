@@ -17,11 +17,11 @@ use cluster::raft::storage::{GroupLog, LogOptions};
 use cluster::raft::types::*;
 use jetstream::config::StorageType;
 use jetstream::disk::{Disk, OpenMode, SimDisk};
-use jetstream::filestore::encryption::Cipher;
 use jetstream::metadata::Metadata;
-use jetstream::server::Keys;
+use jetstream::shard::Keys;
 use jetstream::store::RandomSource;
-use jetstream::time::Timestamp;
+use jetstream::store::file::encryption::Cipher;
+use jetstream::util::time::Timestamp;
 
 const VERSIONS: [&str; 2] = ["v2.14.5", "main"];
 
@@ -186,7 +186,7 @@ fn assignments_of_a_meta_group_are_understood_and_written_back_alike() {
                 operations += 1;
             }
         }
-        state.recovered(jetstream::time::Timestamp::from_nanos(i64::MAX));
+        state.recovered(jetstream::util::time::Timestamp::from_nanos(i64::MAX));
         let stream = state.streams("APP").next().expect(&name);
         assert_eq!(stream.assignment.group.peers.len(), 3, "{name}");
         assert_eq!(stream.assignment.stream.unsupported(), None, "{name}");
@@ -200,7 +200,7 @@ fn assignments_of_a_meta_group_are_understood_and_written_back_alike() {
 
 #[test]
 fn messages_are_read_and_written_back_alike() {
-    let mut answers = [0; 4];
+    let mut responses = [0; 4];
     for version in VERSIONS {
         let recorded = fs::read_to_string(data().join(version).join("messages.txt"));
         for line in recorded.expect("recorded").lines() {
@@ -212,19 +212,19 @@ fn messages_are_read_and_written_back_alike() {
             let kind = subject.split('.').nth(1).expect("three tokens");
             let written = match (kind, bytes.len()) {
                 ("V", _) => {
-                    answers[0] += 1;
+                    responses[0] += 1;
                     VoteRequest::decode(&bytes).expect(line).encode().to_vec()
                 }
                 ("R", 17) => {
-                    answers[1] += 1;
+                    responses[1] += 1;
                     VoteResponse::decode(&bytes).expect(line).encode().to_vec()
                 }
                 ("R", _) => {
-                    answers[2] += 1;
+                    responses[2] += 1;
                     AppendEntryResponse::decode(&bytes).expect(line).encode().to_vec()
                 }
                 ("AE" | "CR", _) => {
-                    answers[3] += 1;
+                    responses[3] += 1;
                     let read = AppendEntry::decode(&bytes).expect(line);
                     // What comes to a member that catches up tells the leader's term.
                     let is_old = kind == "CR" && read.entries[0].kind != EntryKind::Snapshot;
@@ -236,5 +236,5 @@ fn messages_are_read_and_written_back_alike() {
             assert_eq!(written, bytes, "{line}");
         }
     }
-    assert!(answers.iter().all(|count| *count > 5), "{answers:?}");
+    assert!(responses.iter().all(|count| *count > 5), "{responses:?}");
 }

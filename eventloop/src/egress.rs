@@ -11,7 +11,7 @@
 //! - `pending_bytes` is the sum of what is queued and of what the writer holds;
 //! - after [`Egress::close`] nothing is accepted, and the socket is released once the writer is done.
 //!
-//! Implements spec 01 §8: pending bytes, slow consumers, write deadline, stall gate.
+//! Implements pending bytes, slow consumers, write deadline, stall gate.
 
 mod framing;
 
@@ -37,7 +37,7 @@ const MAX_SLICES: usize = 64;
 const QUEUED_BYTES: usize = 4 * 1024;
 /// Up to this size, bytes are copied out of a staging buffer that is much larger than they are.
 const COPIED_BYTES: usize = 16 * 1024;
-/// Bytes that one write deadline covers (spec 01 §8.1: batches of at most 64 MiB).
+/// Bytes that one write deadline covers (batches of at most 64 MiB).
 const DEADLINE_BATCH_BYTES: usize = 64 * 1024 * 1024;
 /// A producer is held back while a destination has more than this pending.
 pub const HOLD_ABOVE_BYTES: usize = 512 * 1024;
@@ -187,8 +187,8 @@ struct Queue {
     blocked: Option<Box<Blocked>>,
     /// A deadline timer is armed in the owning reactor.
     deadline_armed: bool,
-    flush_noted: bool,
-    close_noted: bool,
+    flush_recorded: bool,
+    close_recorded: bool,
     closed: bool,
     /// Connections whose reads wait for this queue to drain.
     waiters: Vec<(Arc<Mailbox>, Token)>,
@@ -240,16 +240,16 @@ pub struct Egress {
     max_pending: AtomicUsize,
     write_deadline_ms: AtomicU64,
     pending: AtomicUsize,
-    /// More than three quarters of the limit pending (spec 01 §8.3).
+    /// More than three quarters of the limit pending.
     gated: AtomicBool,
     /// Did not drain while a producer was held back: not waited for until its queue has drained.
     lagging: AtomicBool,
     /// Whether the queue has a fence; changed under its lock.
     has_fence: AtomicBool,
     closed: AtomicBool,
-    /// Times a producer was held back because this queue was nearly full (spec 01 §8.3).
+    /// Times a producer was held back because this queue was nearly full.
     stalls: AtomicU32,
-    /// Messages handed over, for statistics of the connection (spec 01 §15).
+    /// Messages handed over, for statistics of the connection.
     out_messages: AtomicI64,
     out_bytes: AtomicI64,
     /// When messages were last handed over, in nanoseconds of the wall clock; zero for never.
@@ -259,7 +259,7 @@ pub struct Egress {
 
 /// The role of the caller that hands output over.
 #[derive(Clone, Copy)]
-pub(crate) struct Giver {
+pub(crate) struct WriterRole {
     /// It may write to the socket.
     pub write: bool,
     /// It is on the owner's thread.
@@ -304,8 +304,8 @@ impl Egress {
                 writable_hint: false,
                 blocked: None,
                 deadline_armed: false,
-                flush_noted: false,
-                close_noted: false,
+                flush_recorded: false,
+                close_recorded: false,
                 closed: false,
                 waiters: Vec::new(),
                 socket,
@@ -339,7 +339,7 @@ impl Egress {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// Whether more than three quarters of the pending limit is used (spec 01 §8.3).
+    /// Whether more than three quarters of the pending limit is used.
     pub fn is_gated(&self) -> bool {
         self.gated.load(Ordering::Relaxed)
     }
@@ -416,7 +416,13 @@ impl Egress {
         now: u64,
         recycle: &mut dyn FnMut(Vec<u8>),
     ) -> HandOver {
-        self.take_over(staged, bytes, Giver { write, owned, is_connection: owned }, now, recycle)
+        self.take_over(
+            staged,
+            bytes,
+            WriterRole { write, owned, is_connection: owned },
+            now,
+            recycle,
+        )
     }
 
     /// Like `hand_over`, but the owner's thread may also be handing over for another connection.
@@ -424,11 +430,11 @@ impl Egress {
         &self,
         staged: &mut Staged,
         bytes: usize,
-        giver: Giver,
+        role: WriterRole,
         now: u64,
         recycle: &mut dyn FnMut(Vec<u8>),
     ) -> HandOver {
-        let Giver { write, owned, is_connection } = giver;
+        let WriterRole { write, owned, is_connection } = role;
         let direct = write && self.mode() == WriteMode::Direct;
         let mut q = self.queue.lock();
         if q.closed {
@@ -553,13 +559,13 @@ impl Egress {
         if outcome == HandOver::SlowConsumer {
             return outcome;
         }
-        if idle && !q.flush_noted {
-            q.flush_noted = true;
+        if idle && !q.flush_recorded {
+            q.flush_recorded = true;
             drop(q);
             if owned {
                 return HandOver::Owner(before + bytes);
             }
-            self.owner.note(Note::Flush(self.token));
+            self.owner.record(Note::Flush(self.token));
         }
         outcome
     }
@@ -568,9 +574,9 @@ impl Egress {
         let max = self.max_pending.load(Ordering::Relaxed);
         if pending > max {
             self.refuse(q);
-            if !q.close_noted {
-                q.close_noted = true;
-                self.owner.note(Note::Close(self.token));
+            if !q.close_recorded {
+                q.close_recorded = true;
+                self.owner.record(Note::Close(self.token));
             }
             return HandOver::SlowConsumer;
         }
@@ -600,9 +606,9 @@ impl Egress {
                     q.writing = false;
                     q.broken = Some(error);
                     self.refuse(&mut q);
-                    if !q.close_noted {
-                        q.close_noted = true;
-                        self.owner.note(Note::Close(self.token));
+                    if !q.close_recorded {
+                        q.close_recorded = true;
+                        self.owner.record(Note::Close(self.token));
                     }
                     return HandOver::Closed;
                 }
@@ -617,7 +623,7 @@ impl Egress {
                     self.wake_waiters(&mut q, pending);
                     if !q.deadline_armed {
                         q.deadline_armed = true;
-                        self.owner.note(Note::Blocked(self.token));
+                        self.owner.record(Note::Blocked(self.token));
                     }
                     return self.check_limit(&mut q, pending);
                 }
@@ -667,7 +673,7 @@ impl Egress {
         if pending <= HOLD_UNTIL_BYTES {
             self.lagging.store(false, Ordering::Relaxed);
             for (mailbox, token) in q.waiters.drain(..) {
-                mailbox.note(Note::Resume(token));
+                mailbox.record(Note::Resume(token));
             }
         }
     }
@@ -675,7 +681,7 @@ impl Egress {
     /// Writes what is queued. The owner calls this after a writable event or a flush note.
     pub fn flush(&self, now: u64, recycle: &mut dyn FnMut(Vec<u8>)) -> HandOver {
         let mut q = self.queue.lock();
-        q.flush_noted = false;
+        q.flush_recorded = false;
         if q.closed {
             return HandOver::Closed;
         }
@@ -712,7 +718,7 @@ impl Egress {
     /// pending until [`Egress::settle`].
     pub fn take(&self, into: &mut Staged, limit: usize) -> usize {
         let mut q = self.queue.lock();
-        q.flush_noted = false;
+        q.flush_recorded = false;
         if q.writing {
             // A direct write was under way when the mode changed: its end leaves a note.
             return 0;
@@ -791,7 +797,7 @@ impl Egress {
         }
         if !q.deadline_armed {
             q.deadline_armed = true;
-            self.owner.note(Note::Blocked(self.token));
+            self.owner.record(Note::Blocked(self.token));
         }
     }
 
@@ -833,7 +839,7 @@ impl Egress {
             && !kept.done
         {
             kept.done = true;
-            self.owner.note(Note::Recovered(self.token));
+            self.owner.record(Note::Recovered(self.token));
         }
     }
 
@@ -882,7 +888,7 @@ impl Egress {
     }
 
     /// Marks a connection that drained too slowly while a producer was held for it. No producer is held for it
-    /// again until its queue has drained or is nearly full (spec 01 §8.3). The second case keeps a client that
+    /// again until its queue has drained or is nearly full. The second case keeps a client that
     /// merely missed its CPU time from being closed as a slow consumer.
     pub fn mark_lagging(&self) {
         self.lagging.store(true, Ordering::Relaxed);
@@ -893,9 +899,9 @@ impl Egress {
         let mut q = self.queue.lock();
         q.broken = Some(error);
         self.refuse(&mut q);
-        if !q.close_noted {
-            q.close_noted = true;
-            self.owner.note(Note::Close(self.token));
+        if !q.close_recorded {
+            q.close_recorded = true;
+            self.owner.record(Note::Close(self.token));
         }
     }
 
@@ -908,7 +914,7 @@ impl Egress {
     pub fn close(&self) {
         let mut q = self.queue.lock();
         self.refuse(&mut q);
-        q.close_noted = true;
+        q.close_recorded = true;
         if !q.writing {
             self.drop_queue(&mut q);
         }
@@ -920,7 +926,7 @@ impl Egress {
         q.blocked = None;
         q.socket = None;
         for (mailbox, token) in q.waiters.drain(..) {
-            mailbox.note(Note::Resume(token));
+            mailbox.record(Note::Resume(token));
         }
         if !q.writing {
             self.drop_queue(q);

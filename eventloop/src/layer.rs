@@ -35,7 +35,7 @@ pub struct Decoded {
     /// The layer holds decoded bytes that did not fit, and must be called again with nothing received.
     pub more: bool,
     /// The layer has output for the peer: call [`Layer::encode`] soon.
-    pub answers: bool,
+    pub responses: bool,
     /// The peer has closed the stream; no bytes follow these.
     pub ended: bool,
 }
@@ -43,7 +43,7 @@ pub struct Decoded {
 /// The close code and reason for the peer, when the state machine closes the connection. Each layer decides how to
 /// send it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Farewell {
+pub struct CloseReason {
     /// A status code.
     pub code: u16,
     /// A human-readable reason.
@@ -70,7 +70,7 @@ pub trait Layer: Send {
     }
 
     /// Appends the layer's closing bytes, after everything else is encoded. Later chunks must be dropped.
-    fn close(&mut self, farewell: &Farewell, chunks: &mut Staged);
+    fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged);
 }
 
 /// A layer rejected the peer's input.
@@ -107,7 +107,7 @@ pub(crate) struct Layers {
     unread: u32,
     /// The peer's close or protocol error, reported after all decoded bytes have been passed on.
     end: Option<Result<(), Box<str>>>,
-    farewell: Option<Box<Farewell>>,
+    close_reason: Option<Box<CloseReason>>,
     /// Encoded chunks that the socket did not take, and how much of the first one it did.
     waiting: Vec<Chunk>,
     head: usize,
@@ -159,7 +159,7 @@ impl Layers {
         buffer: &mut [u8],
         received: usize,
     ) -> (io::Result<usize>, bool) {
-        let mut answers = false;
+        let mut responses = false;
         let (mut from, mut filled) = (0, received);
         if self.unread != 0 {
             // Drain the highest layer first: its bytes are the oldest.
@@ -173,7 +173,7 @@ impl Layers {
             match layer.decode(buffer, filled) {
                 Ok(decoded) => {
                     filled = decoded.filled;
-                    answers |= decoded.answers;
+                    responses |= decoded.responses;
                     if decoded.more {
                         self.unread |= 1 << at;
                     }
@@ -192,9 +192,9 @@ impl Layers {
             }
         }
         match filled {
-            0 if self.unread == 0 && self.end.is_some() => (self.take_end(), answers),
-            0 => (Err(io::ErrorKind::WouldBlock.into()), answers),
-            filled => (Ok(filled), answers),
+            0 if self.unread == 0 && self.end.is_some() => (self.take_end(), responses),
+            0 => (Err(io::ErrorKind::WouldBlock.into()), responses),
+            filled => (Ok(filled), responses),
         }
     }
 
@@ -208,8 +208,8 @@ impl Layers {
     }
 
     /// Sets the close message to send once everything queued is encoded.
-    pub(crate) fn say_farewell(&mut self, farewell: Farewell) {
-        self.farewell = Some(Box::new(farewell));
+    pub(crate) fn say_farewell(&mut self, close_reason: CloseReason) {
+        self.close_reason = Some(Box::new(close_reason));
         self.is_closing = true;
     }
 
@@ -227,11 +227,11 @@ impl Layers {
         }
         if plain == 0
             && chunks.is_empty()
-            && let Some(farewell) = self.farewell.take()
+            && let Some(close_reason) = self.close_reason.take()
         {
             for at in (0..self.stack.len()).rev() {
                 let mut last = Staged::new();
-                self.stack[at].close(&farewell, &mut last);
+                self.stack[at].close(&close_reason, &mut last);
                 for below in self.stack[..at].iter_mut().rev() {
                     below.encode(&mut last, recycle);
                 }

@@ -7,11 +7,11 @@
 #![forbid(unsafe_code)]
 
 mod egress;
-mod intake;
 mod layer;
 mod mailbox;
 mod pool;
 mod reactor;
+mod sink;
 mod stage;
 mod timer;
 mod tls;
@@ -20,8 +20,7 @@ pub use egress::{
     Chunk, DeadlineCheck, Egress, Framer, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits,
     Recovery, SHORT_BYTES, Staged, WriteMode,
 };
-pub use intake::{Intake, Parcel, Waiter};
-pub use layer::{Decoded, Farewell, Layer};
+pub use layer::{CloseReason, Decoded, Layer};
 pub use mailbox::{Mailbox, Note, Sender};
 pub use mio::net::{TcpListener, TcpStream};
 pub use pool::{BLOCK_BYTES, Block, Pool};
@@ -29,6 +28,7 @@ pub use reactor::{
     Cause, Core, DeadlineAction, Input, Io, ListenerId, Reactor, Service, Slots, Stall, Taken,
 };
 pub use rustls;
+pub use sink::{BatchSink, SinkBatch, Waiter};
 pub use stage::{STAGING_BUDGET_BYTES, Stage, Stager};
 pub use timer::TimerWheel;
 pub use tls::{Handshake, TlsSession};

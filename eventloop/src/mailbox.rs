@@ -95,7 +95,7 @@ impl Mailbox {
     }
 
     /// Leaves a note and wakes the reactor.
-    pub fn note(&self, note: Note) {
+    pub fn record(&self, note: Note) {
         self.notes.lock().push(note);
         self.wake();
     }

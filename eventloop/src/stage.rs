@@ -4,11 +4,11 @@
 //! slot; its buffer comes from the thread's pool and normally goes back there right after the write.
 
 use crate::Token;
-use crate::egress::Giver;
+use crate::egress::WriterRole;
 use crate::egress::{Chunk, Egress, HandOver, Staged};
-use crate::intake::{Intake, IntakeId, Parcel};
 use crate::mailbox::Mailbox;
 use crate::pool::Pool;
+use crate::sink::{BatchSink, SinkBatch, SinkId};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::any::Any;
@@ -17,9 +17,9 @@ use std::sync::Arc;
 /// Above this many destinations in one hand-over, each reactor writes to its own connections
 /// instead of the staging thread writing to all of them.
 const WIDE_DESTINATIONS: usize = 32;
-/// The most connections of the staging thread that are written to at once. The rest are flushed over the following
+/// The maximum number of connections of the staging thread that are written to at once. The rest are flushed over the following
 /// passes, so that other work does not wait for thousands of writes.
-const WRITES_AT_ONCE: usize = 256;
+const MAX_CONCURRENT_WRITES: usize = 256;
 /// Once this much is staged it is handed over even in the middle of a read batch. It bounds the
 /// memory of a wide fan-out; a smaller budget costs more and smaller writes (128 B to 100
 /// subscribers: 0.26 instead of 0.21 µs of CPU a delivery at 1 MiB).
@@ -72,13 +72,13 @@ pub struct Stager {
     stages: Vec<Stage>,
     staged_bytes: usize,
     /// What is staged for queues of this process; a handful of them.
-    parcels: Vec<(Arc<dyn Intake>, Parcel)>,
+    batches: Vec<(Arc<dyn BatchSink>, SinkBatch)>,
     /// The intakes that something was staged for since the list was last drained.
-    touched_intakes: SmallVec<[IntakeId; 4]>,
+    touched_intakes: SmallVec<[SinkId; 4]>,
     /// See [`Stager::keep_behind_fence`].
     meets_fence: bool,
     /// Intakes that were full after a hand-over, until the list is taken.
-    full_intakes: SmallVec<[Arc<dyn Intake>; 2]>,
+    full_intakes: SmallVec<[Arc<dyn BatchSink>; 2]>,
     mailbox: Option<Arc<Mailbox>>,
     /// Connections of this reactor whose transport has something to write.
     pub(crate) to_flush: Vec<Token>,
@@ -98,7 +98,7 @@ impl Stager {
             index: Vec::new(),
             stages: Vec::new(),
             staged_bytes: 0,
-            parcels: Vec::new(),
+            batches: Vec::new(),
             touched_intakes: SmallVec::new(),
             meets_fence: false,
             full_intakes: SmallVec::new(),
@@ -147,21 +147,21 @@ impl Stager {
 
     /// The parcel for a queue of this process.
     #[inline]
-    pub fn parcel<I: Intake>(&mut self, intake: &Arc<I>) -> &mut (dyn Any + Send) {
-        let wanted = IntakeId::of(intake);
+    pub fn batch<I: BatchSink>(&mut self, sink: &Arc<I>) -> &mut (dyn Any + Send) {
+        let wanted = SinkId::of(sink);
         if !self.touched_intakes.contains(&wanted) {
             self.touched_intakes.push(wanted);
         }
-        let found = self.parcels.iter().position(|(known, _)| IntakeId::of(known) == wanted);
+        let found = self.batches.iter().position(|(known, _)| SinkId::of(known) == wanted);
         let at = found.unwrap_or_else(|| {
-            self.parcels.push((intake.clone(), intake.parcel()));
-            self.parcels.len() - 1
+            self.batches.push((sink.clone(), sink.batch()));
+            self.batches.len() - 1
         });
-        &mut *self.parcels[at].1
+        &mut *self.batches[at].1
     }
 
     /// The queues of this process that something was staged for since the last call.
-    pub(crate) fn take_touched_intakes(&mut self) -> impl Iterator<Item = IntakeId> {
+    pub(crate) fn take_touched_intakes(&mut self) -> impl Iterator<Item = SinkId> {
         self.touched_intakes.drain(..)
     }
 
@@ -171,18 +171,18 @@ impl Stager {
     }
 
     /// The queues of this process that were full after a hand-over, since this was last asked.
-    pub fn take_full_intakes(&mut self) -> SmallVec<[Arc<dyn Intake>; 2]> {
+    pub fn take_full_intakes(&mut self) -> SmallVec<[Arc<dyn BatchSink>; 2]> {
         std::mem::take(&mut self.full_intakes)
     }
 
     /// Whether anything is staged.
     pub fn is_empty(&self) -> bool {
-        self.stages.is_empty() && self.parcels.is_empty()
+        self.stages.is_empty() && self.batches.is_empty()
     }
 
     /// Whether anything is staged for another destination than this one.
     pub fn has_others(&self, own: &Arc<Egress>) -> bool {
-        !self.parcels.is_empty() || self.stages.iter().any(|s| !Arc::ptr_eq(&s.egress, own))
+        !self.batches.is_empty() || self.stages.iter().any(|s| !Arc::ptr_eq(&s.egress, own))
     }
 
     /// Call this when staging for another connection that may have a fence. The output is then handed over at the
@@ -210,8 +210,8 @@ impl Stager {
         last: Option<u32>,
         mut outcome: impl FnMut(&Arc<Egress>, HandOver),
     ) {
-        if !self.parcels.is_empty() {
-            self.hand_over_parcels();
+        if !self.batches.is_empty() {
+            self.hand_over_batches();
         }
         if self.stages.is_empty() {
             return;
@@ -231,31 +231,31 @@ impl Stager {
         for mut stage in stages.drain(..) {
             let owned = self.mailbox.as_ref().is_some_and(|m| Arc::ptr_eq(m, stage.egress.owner()));
             writes += usize::from(owned);
-            let write = if owned { writes <= WRITES_AT_ONCE } else { !wide };
+            let write = if owned { writes <= MAX_CONCURRENT_WRITES } else { !wide };
             let is_connection = owned && last.is_none_or(|slot| slot == stage.egress.slot());
             let result =
-                self.hand_over_stage(&mut stage, now, Giver { write, owned, is_connection });
+                self.hand_over_stage(&mut stage, now, WriterRole { write, owned, is_connection });
             outcome(&stage.egress, result);
         }
         self.stages = stages;
         self.staged_bytes = 0;
     }
 
-    fn hand_over_parcels(&mut self) {
+    fn hand_over_batches(&mut self) {
         if self.mailbox.is_none() {
             // Only a reactor has connections to hold, and drains the list.
             self.touched_intakes.clear();
         }
         self.staged_bytes = 0;
-        for (intake, parcel) in self.parcels.drain(..) {
-            let full = intake.hand_over(parcel);
-            if full && !self.full_intakes.iter().any(|known| Arc::ptr_eq(known, &intake)) {
-                self.full_intakes.push(intake);
+        for (sink, batch) in self.batches.drain(..) {
+            let full = sink.hand_over(batch);
+            if full && !self.full_intakes.iter().any(|known| Arc::ptr_eq(known, &sink)) {
+                self.full_intakes.push(sink);
             }
         }
     }
 
-    fn hand_over_stage(&mut self, stage: &mut Stage, now: u64, giver: Giver) -> HandOver {
+    fn hand_over_stage(&mut self, stage: &mut Stage, now: u64, role: WriterRole) -> HandOver {
         let mut bytes = stage.chunk_bytes;
         let buffer = std::mem::take(&mut stage.buffer);
         if buffer.is_empty() {
@@ -269,18 +269,18 @@ impl Stager {
         }
         stage.egress.count_delivered(stage.messages, stage.message_bytes, self.wall_nanos);
         let pool = &mut self.pool;
-        let outcome = stage.egress.take_over(&mut stage.chunks, bytes, giver, now, &mut |v| {
+        let outcome = stage.egress.take_over(&mut stage.chunks, bytes, role, now, &mut |v| {
             pool.put_staging(v);
         });
-        if !giver.owned && matches!(outcome, HandOver::Pending(_)) {
+        if !role.owned && matches!(outcome, HandOver::Pending(_)) {
             // The owner's thread keeps these buffers, so take one of its spares in exchange.
             if let Some(spare) = stage.egress.owner().take_spare() {
                 self.pool.put_staging(spare);
             }
         }
         match outcome {
-            HandOver::Owner(pending) if giver.owned => {
-                let queue = if giver.write { &mut self.to_flush } else { &mut self.to_flush_later };
+            HandOver::Owner(pending) if role.owned => {
+                let queue = if role.write { &mut self.to_flush } else { &mut self.to_flush_later };
                 queue.push(stage.egress.token());
                 HandOver::Pending(pending)
             }
@@ -305,7 +305,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let limits = Limits { max_pending_bytes: 1 << 20, write_deadline_ms: 10_000 };
         let mut peers = Vec::new();
-        for slot in 0..WRITES_AT_ONCE as u32 + 44 {
+        for slot in 0..MAX_CONCURRENT_WRITES as u32 + 44 {
             let ours = StdStream::connect(listener.local_addr().unwrap()).unwrap();
             ours.set_nonblocking(true).unwrap();
             let socket = Arc::new(mio::net::TcpStream::from_std(ours));

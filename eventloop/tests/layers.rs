@@ -1,7 +1,7 @@
 //! Layers between socket and state machine: stacked, expanding, with a socket that is full.
 
 use eventloop::{
-    Cause, Chunk, Core, DeadlineAction, Decoded, Egress, Farewell, Handshake, Input, Io, Layer,
+    Cause, Chunk, CloseReason, Core, DeadlineAction, Decoded, Egress, Handshake, Input, Io, Layer,
     Limits, ListenerId, Reactor, Service, Slots, Staged, Taken, TcpListener, TcpStream, Token,
     rustls,
 };
@@ -47,7 +47,7 @@ impl Layer for Doubled {
         }
     }
 
-    fn close(&mut self, _: &Farewell, _: &mut Staged) {}
+    fn close(&mut self, _: &CloseReason, _: &mut Staged) {}
 }
 
 /// Each byte is one more above than below. A zero from the peer is its end, a 255 its mistake.
@@ -71,9 +71,9 @@ impl Layer for Shifted {
         }
     }
 
-    fn close(&mut self, farewell: &Farewell, chunks: &mut Staged) {
+    fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged) {
         // Two of each, because the layer below drops every second one.
-        let text = farewell.reason.bytes().flat_map(|byte| [byte; 2]);
+        let text = close_reason.reason.bytes().flat_map(|byte| [byte; 2]);
         chunks.push(Chunk::Owned(text.collect()));
     }
 }
@@ -120,7 +120,7 @@ impl Service for Echo {
     }
 
     fn closed(&mut self, (): (), io: &mut Io<'_>, cause: Cause) {
-        io.set_farewell(Farewell { code: 1, reason: "bye" });
+        io.set_farewell(CloseReason { code: 1, reason: "bye" });
         self.ends.send(format!("{cause:?}")).unwrap();
     }
 

@@ -7,8 +7,8 @@ use eventloop::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, ServerName
 use eventloop::rustls::server::UnbufferedServerConnection;
 use eventloop::rustls::{self, ClientConfig, ClientConnection, RootCertStore, ServerConfig};
 use eventloop::{
-    Cause, Core, DeadlineAction, Egress, Handshake, Input, Intake, Io, Limits, ListenerId, Parcel,
-    Reactor, Sender, Service, Slots, Taken, TcpListener, TcpStream, Token, Waiter,
+    BatchSink, Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId,
+    Reactor, Sender, Service, SinkBatch, Slots, Taken, TcpListener, TcpStream, Token, Waiter,
 };
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream as StdStream};
@@ -34,7 +34,7 @@ enum Message {
 #[derive(Default)]
 struct Seen {
     ends: Mutex<Vec<String>>,
-    most_pending: AtomicUsize,
+    max_pending: AtomicUsize,
     reads: AtomicUsize,
     pauses: AtomicUsize,
     /// Steps of handshakes that were made elsewhere.
@@ -51,12 +51,12 @@ struct Queue<const FULL: bool> {
     waiters: Mutex<Vec<Waiter>>,
 }
 
-impl<const FULL: bool> Intake for Queue<FULL> {
-    fn parcel(&self) -> Parcel {
+impl<const FULL: bool> BatchSink for Queue<FULL> {
+    fn batch(&self) -> SinkBatch {
         Box::new(())
     }
 
-    fn hand_over(&self, _: Parcel) -> bool {
+    fn hand_over(&self, _: SinkBatch) -> bool {
         FULL
     }
 
@@ -136,8 +136,8 @@ impl Service for Frames {
                 break;
             }
             match &bytes[used + 4..end] {
-                b"full" => _ = io.stager.parcel(&self.seen.full),
-                b"roomy" => _ = io.stager.parcel(&self.seen.roomy),
+                b"full" => _ = io.stager.batch(&self.seen.full),
+                b"roomy" => _ = io.stager.batch(&self.seen.roomy),
                 _ => {}
             }
             let to = self.sink.clone().unwrap_or_else(|| io.egress().clone());
@@ -152,7 +152,7 @@ impl Service for Frames {
             used = end;
         }
         if let Some(sink) = &self.sink {
-            self.seen.most_pending.fetch_max(sink.pending_bytes(), Ordering::Relaxed);
+            self.seen.max_pending.fetch_max(sink.pending_bytes(), Ordering::Relaxed);
         }
         Taken { used, wanted, more: false, secure: false }
     }
@@ -408,8 +408,8 @@ fn a_publisher_is_held_back_to_the_pace_of_a_steady_reader() {
         expect(&mut sink, &f);
     }
     thread.join().unwrap();
-    let most = server.seen.most_pending.load(Ordering::Relaxed);
-    assert!(most < 20_000_000, "{most} bytes were pending");
+    let max = server.seen.max_pending.load(Ordering::Relaxed);
+    assert!(max < 20_000_000, "{max} bytes were pending");
 }
 
 #[test]

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use arbitrary::Arbitrary;
 use jetstream::disk::{Disk, SimDisk};
-use jetstream::filestore::archive::{ArchiveEvent, ArchiveReader, ArchiveWriter, Entry};
-use jetstream::filestore::compression::StreamEncoder;
-use jetstream::filestore::restore::Restore;
-use jetstream::time::Timestamp;
+use jetstream::store::file::archive::{ArchiveEvent, ArchiveReader, ArchiveWriter, Entry};
+use jetstream::store::file::compression::StreamEncoder;
+use jetstream::store::file::restore::Restore;
+use jetstream::util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 #[derive(Debug, Arbitrary)]

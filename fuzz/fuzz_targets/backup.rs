@@ -3,7 +3,7 @@
 #![no_main]
 
 use jetstream::backup::{BackupError, BackupItem, BackupReader, MAGIC, MessageLimits};
-use jetstream::filestore::compression::StreamEncoder;
+use jetstream::store::file::compression::StreamEncoder;
 use libfuzzer_sys::fuzz_target;
 
 const LIMITS: MessageLimits = MessageLimits { max_payload: 4096, max_message: Some(1024) };

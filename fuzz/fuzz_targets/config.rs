@@ -39,8 +39,8 @@ fuzz_target!(|data: &[u8]| {
     if let Ok(text) = std::str::from_utf8(data) {
         let mut options = Options::default();
         if options.load_text(&Bare, text).is_ok() {
-            options.set_baseline();
-            // Any answer will do, as long as there is one.
+            options.apply_defaults();
+            // Any reply will do, as long as there is one.
             let _ = validate(&mut options, &UnverifiedClaims);
         }
     }

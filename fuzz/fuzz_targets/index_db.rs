@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use jetstream::config::{StorageType, StreamConfig};
 use jetstream::disk::{Disk, OpenMode, SimDisk};
-use jetstream::filestore::index_db::IndexFile;
-use jetstream::filestore::record::{NamedHash, NewRecord, RecordKind};
-use jetstream::filestore::{FileStore, FileStoreOptions};
-use jetstream::filter::SubjectFilter;
+use jetstream::store::file::index_db::IndexFile;
+use jetstream::store::file::record::{NamedHash, NewRecord, RecordKind};
+use jetstream::store::file::{FileStore, FileStoreOptions};
+use jetstream::store::filter::SubjectFilter;
 use jetstream::store::{RandomSource, Store};
-use jetstream::time::{DateTime, Timestamp};
 use jetstream::types::StreamSequence;
+use jetstream::util::time::{DateTime, Timestamp};
 use libfuzzer_sys::fuzz_target;
 
 struct Zeros;

@@ -1,26 +1,27 @@
 //! Requests and messages that mean no good reach JetStream of a server on a simulated disk. Every
-//! answer is JSON with a type and, if it is an error, with one of the codes there are; an error
+//! reply is JSON with a type and, if it is an error, with one of the codes there are; an error
 //! leaves streams and consumers as they were; what is stored comes back after a restart.
 #![no_main]
 
 use bytes::Bytes;
+use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::AccountLimits;
-use jetstream::api_error::ErrorKind;
-use jetstream::consumers::AckFormat;
+use jetstream::consumer::AckFormat;
 use jetstream::disk::{SharedDisk, SimDisk};
-use jetstream::server::{
-    AccountFacts, ClientId, Commit, Delivery, Incoming, JetStream, Level, NoRequester, Outgoing,
-    Outside, Secrets, Settings, Target, Tiers, Totals, usage,
+use jetstream::shard::accounts::usage;
+use jetstream::shard::{
+    AccountSpec, ClientId, Commit, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Secrets,
+    Settings, Shard, Target, Tiers, Totals,
 };
 use jetstream::store::RandomSource;
 use jetstream::stream::context::BatchLimits;
-use jetstream::time::Timestamp;
+use jetstream::util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 use requests::Choices;
 use std::sync::Arc;
 use sublist::subject::match_literal;
 
-#[path = "../../jetstream/src/server/tests/requests.rs"]
+#[path = "../../jetstream/src/shard/tests/requests.rs"]
 mod requests;
 
 const INBOX: &str = "inbox";
@@ -29,16 +30,16 @@ const STEPS: usize = 300;
 #[derive(Default)]
 struct World {
     subscriptions: Vec<(String, Target)>,
-    answers: Vec<Vec<u8>>,
+    responses: Vec<Vec<u8>>,
 }
 
-impl Outside for World {
+impl Host for World {
     fn send(&mut self, _: &str, _: ClientId, message: Outgoing<'_>) -> bool {
-        let is_heard = message.to == INBOX.as_bytes();
-        if is_heard {
-            self.answers.push(message.payload.to_vec());
+        let is_seen = message.to == INBOX.as_bytes();
+        if is_seen {
+            self.responses.push(message.payload.to_vec());
         }
-        is_heard
+        is_seen
     }
 
     fn send_system(&mut self, _: &str, _: &[u8]) {}
@@ -74,7 +75,7 @@ impl RandomSource for Zeros {
     }
 }
 
-fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> JetStream {
+fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
     let settings = Settings {
         snapshot_sources: false,
         clustered: None,
@@ -103,19 +104,20 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> JetStream {
         ack_format: AckFormat::V1,
     };
     let secrets: Secrets = Arc::new(|| Box::new(Zeros));
-    let mut engine = JetStream::new(settings, disk, secrets, 1);
+    let mut engine = Shard::new(settings, disk, secrets, 1);
     let limits = Tiers::from([(usage::UNTIERED.to_owned(), AccountLimits::UNLIMITED)]);
-    let facts = AccountFacts {
+    let facts = AccountSpec {
         name: "$G".to_owned(),
         limits: Some(limits),
         is_system: false,
-        asks_elsewhere: false, owns_cluster_traffic: false,
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
     };
     engine.add_account(facts, now, world).expect("nothing is promised");
     engine
 }
 
-fn settle(engine: &mut JetStream, world: &mut World, now: Timestamp) {
+fn settle(engine: &mut Shard, world: &mut World, now: Timestamp) {
     engine.commit(now, world);
     while engine.has_work() {
         engine.work(now, world);
@@ -144,7 +146,7 @@ fuzz_target!(|input: &[u8]| {
         };
         let message = Choices(&mut choose).message();
         let before = counts(&js.totals());
-        world.answers.clear();
+        world.responses.clear();
         let incoming = Incoming {
             subject: Bytes::copy_from_slice(message.subject.as_bytes()),
             reply: Bytes::from_static(INBOX.as_bytes()),
@@ -160,14 +162,14 @@ fuzz_target!(|input: &[u8]| {
             js.received(*target, "$G", incoming.clone(), &NoRequester, now, &mut world);
         }
         settle(&mut js, &mut world, now);
-        if targets == [Target::Api] && !world.answers.is_empty() {
-            let answer: serde_json::Value =
-                serde_json::from_slice(&world.answers[0]).expect("answers are JSON");
-            assert!(answer["type"].is_string(), "{message:?}: {answer}");
-            if let Some(code) = answer["error"]["err_code"].as_u64() {
+        if targets == [Target::Api] && !world.responses.is_empty() {
+            let response: serde_json::Value =
+                serde_json::from_slice(&world.responses[0]).expect("answers are JSON");
+            assert!(response["type"].is_string(), "{message:?}: {response}");
+            if let Some(code) = response["error"]["err_code"].as_u64() {
                 let mut known = ErrorKind::ALL.iter().map(|kind| u64::from(kind.err_code()));
-                assert!(known.any(|known| known == code), "{message:?}: {answer}");
-                assert_eq!(counts(&js.totals()), before, "{message:?}: {answer}");
+                assert!(known.any(|known| known == code), "{message:?}: {response}");
+                assert_eq!(counts(&js.totals()), before, "{message:?}: {response}");
             }
         }
         js.check_invariants();

@@ -75,7 +75,9 @@ fn check(op: Op<'_>, buf: &[u8]) -> String {
         Op::Message(mut m) => {
             assert!(m.header_len as usize <= m.payload.len());
             assert_eq!(m.payload_crlf.strip_suffix(b"\r\n"), Some(m.payload));
-            assert!([m.origin, m.account, m.subject, m.reply, m.payload, m.arg].into_iter().all(inside));
+            assert!(
+                [m.origin, m.account, m.subject, m.reply, m.payload, m.arg].into_iter().all(inside)
+            );
             assert!(!m.subject.is_empty() && m.queues.iter().all(|queue| inside(queue)));
             m.payload_start = 0;
             return format!("{m:?}");

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use arbitrary::Arbitrary;
 use jetstream::config::{StorageType, StoreCompression, StreamConfig};
 use jetstream::disk::{Disk, OpenMode, SimDisk};
-use jetstream::filestore::compression::compress_block;
-use jetstream::filestore::record::{NamedHash, NewRecord, RecordKind};
-use jetstream::filestore::{FileStore, FileStoreOptions};
-use jetstream::filter::SubjectFilter;
+use jetstream::store::file::compression::compress_block;
+use jetstream::store::file::record::{NamedHash, NewRecord, RecordKind};
+use jetstream::store::file::{FileStore, FileStoreOptions};
+use jetstream::store::filter::SubjectFilter;
 use jetstream::store::{RandomSource, Store};
-use jetstream::time::{DateTime, Timestamp};
 use jetstream::types::StreamSequence;
+use jetstream::util::time::{DateTime, Timestamp};
 use libfuzzer_sys::fuzz_target;
 
 #[derive(Debug, Arbitrary)]

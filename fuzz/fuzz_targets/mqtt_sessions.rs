@@ -99,7 +99,7 @@ const CLIENTS: [&str; 2] = ["one", "two"];
 
 fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
     let mut sessions = Sessions::new(settings(u)?, 1);
-    let (mut now, mut asked) = (1_000_000, VecDeque::new());
+    let (mut now, mut requested) = (1_000_000, VecDeque::new());
     // Each connection has one of two clients, by its number.
     let mut connections: Vec<(u64, State)> = Vec::new();
     let session = |connection: u64| IdHash::of(CLIENTS[connection as usize % 2]);
@@ -107,7 +107,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
         let mut gone = Vec::new();
         while let Some(effect) = sessions.poll_effect() {
             match effect {
-                Effect::Ask(id, _) => asked.push_back(id),
+                Effect::Ask(id, _) => requested.push_back(id),
                 Effect::Expel(connection, _) => gone.push(connection),
                 Effect::Tell(connection, outcome) => {
                     let state = match outcome {
@@ -166,11 +166,11 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                 sessions.order(Order { connection, session: session(connection), work }, now);
             }
             5..=8 => {
-                let Some(id) = asked.pop_front() else { continue };
+                let Some(id) = requested.pop_front() else { continue };
                 match u.int_in_range(0..=ANSWERS.len() + 1)? {
-                    at if at < ANSWERS.len() => sessions.answered(id, ANSWERS[at].as_bytes(), now),
+                    at if at < ANSWERS.len() => sessions.replied(id, ANSWERS[at].as_bytes(), now),
                     at if at == ANSWERS.len() => sessions.unheard(id, now),
-                    _ => sessions.answered(id, u.arbitrary()?, now),
+                    _ => sessions.replied(id, u.arbitrary()?, now),
                 }
             }
             9 => sessions.noticed(session(step), ANSWERS[2].as_bytes(), now),

@@ -2,7 +2,7 @@
 //! group works again when all faults have ended.
 #![no_main]
 
-use cluster::sim::{Options, run};
+use cluster::raft::sim::{Options, run};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

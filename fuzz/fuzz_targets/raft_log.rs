@@ -13,7 +13,7 @@ use jetstream::config::StorageType;
 use jetstream::disk::{Disk, OpenMode, SimDisk};
 use jetstream::metadata::Metadata;
 use jetstream::store::RandomSource;
-use jetstream::time::Timestamp;
+use jetstream::util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 /// The files of a group, and some that might lie there as well.

@@ -3,7 +3,7 @@
 #![no_main]
 
 use arbitrary::Arbitrary;
-use jetstream::filestore::record::{
+use jetstream::store::file::record::{
     EMPTY_RECORD_LEN, NamedHash, NewRecord, Record, RecordKind, find_next,
 };
 use libfuzzer_sys::fuzz_target;

@@ -6,8 +6,8 @@
 use cluster::links::compression::Mode;
 use eventloop::{Chunk, Layer, Staged};
 use libfuzzer_sys::fuzz_target;
-use nats_server::core::peers::compression::{Level};
-use nats_server::connections::links::s2::{Compression};
+use nats_server::connections::links::s2::Compression;
+use nats_server::core::peers::compression::Level;
 
 fn unpack<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, String> {
     let mut layer = Compression::new(Level::new(Mode::Fast), Vec::new());

@@ -3,7 +3,7 @@
 #![no_main]
 
 use jetstream::schedules::{Firing, Schedules, next_firing};
-use jetstream::time::Timestamp;
+use jetstream::util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

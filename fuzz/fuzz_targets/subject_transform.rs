@@ -27,9 +27,9 @@ fuzz_target!(|input: (Vec<u8>, Vec<u8>, Vec<u8>, u32)| {
     assert_eq!(matched, applies || takes_all);
     // Tokens of the source that read like functions, or match more than themselves, do not survive
     // the way back.
-    let plain = source.split(|&b| b == b'.').all(|token| {
-        token == b"*" || !token.iter().any(|b| b"*${".contains(b))
-    });
+    let plain = source
+        .split(|&b| b == b'.')
+        .all(|token| token == b"*" || !token.iter().any(|b| b"*${".contains(b)));
     if let (true, Ok(there), Ok(Some(_)), Some(reverse)) =
         (plain, result, strict, transform.reverse())
     {

@@ -2,8 +2,8 @@
 //! everything in it expires.
 #![no_main]
 
-use jetstream::time::Timestamp;
-use jetstream::timewheel::TimeWheel;
+use jetstream::store::timewheel::TimeWheel;
+use jetstream::util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -6,7 +6,7 @@
 
 #![no_main]
 
-use eventloop::{Chunk, Farewell, Layer, Staged};
+use eventloop::{Chunk, CloseReason, Layer, Staged};
 use libfuzzer_sys::fuzz_target;
 use nats_server::connections::websocket::frames::{Frames, Framing};
 use parser::websocket::{BINARY, Decoder, Event, FINAL, write_frame};
@@ -14,13 +14,13 @@ use parser::websocket::{BINARY, Decoder, Event, FINAL, write_frame};
 const MAX_MESSAGE_BYTES: u64 = 4096;
 
 fuzz_target!(|data: &[u8]| {
-    let [agreed, piece, stream @ ..] = data else { return };
+    let [committed, piece, stream @ ..] = data else { return };
     let framing = Framing {
         masks: false,
-        masked: agreed & 1 != 0,
-        deflate: agreed & 2 != 0,
-        browser: agreed & 4 != 0,
-        whole_when_compressed: agreed & 8 != 0,
+        masked: committed & 1 != 0,
+        deflate: committed & 2 != 0,
+        browser: committed & 4 != 0,
+        whole_when_compressed: committed & 8 != 0,
         max_message_bytes: MAX_MESSAGE_BYTES,
     };
     let whole = received(framing, stream, stream.len().max(1), 1 << 16);
@@ -39,7 +39,7 @@ fuzz_target!(|data: &[u8]| {
     let (got, end, _) = received(framing, &sent, usize::from(*piece).max(1), 300);
     assert!(got == stream && end == Ok(false));
     if !framing.deflate {
-        assert_eq!(answered(framing, stream, usize::from(*piece).max(1)), stream);
+        assert_eq!(replied(framing, stream, usize::from(*piece).max(1)), stream);
     }
 });
 
@@ -82,16 +82,17 @@ fn received(
         }
     }
     let mut last = Staged::new();
-    frames.close(&Farewell { code: 1000, reason: "Client Closed" }, &mut last);
+    frames.close(&CloseReason { code: 1000, reason: "Client Closed" }, &mut last);
     let goodbye: Vec<u8> = last.iter().flat_map(|chunk| chunk.bytes().to_vec()).collect();
     assert!(goodbye.len() <= 127);
     (all, end, goodbye)
 }
 
 /// The payload of what is sent for these bytes, handed over in pieces.
-fn answered(framing: Framing, bytes: &[u8], piece: usize) -> Vec<u8> {
+fn replied(framing: Framing, bytes: &[u8], piece: usize) -> Vec<u8> {
     let mut frames = Frames::new(framing, Vec::new());
-    let mut chunks: Staged = bytes.chunks(piece).map(|c| Chunk::Shared(c.to_vec().into())).collect();
+    let mut chunks: Staged =
+        bytes.chunks(piece).map(|c| Chunk::Shared(c.to_vec().into())).collect();
     frames.encode(&mut chunks, &mut |_| {});
     let mut sent: Vec<u8> = chunks.iter().flat_map(|chunk| chunk.bytes().to_vec()).collect();
     let mut decoder = Decoder::new(false, false);

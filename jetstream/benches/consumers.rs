@@ -2,16 +2,16 @@
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
-use jetstream::consumer::ConsumerStore;
-use jetstream::consumers::config::{ConsumerLimits, defaults};
-use jetstream::consumers::{
+use jetstream::consumer::config::{ConsumerLimits, defaults};
+use jetstream::consumer::store::ConsumerStore;
+use jetstream::consumer::{
     AckFormat, AlwaysInterested, Budget, Consumer, ConsumerContext, ConsumerEffect, FilterIndex,
     NewConsumer, Turn,
 };
-use jetstream::memstore::MemoryStore;
+use jetstream::store::memory::MemoryStore;
 use jetstream::store::{NewMessage, Store};
-use jetstream::time::Timestamp;
 use jetstream::types::{MessageTtl, StreamSequence};
+use jetstream::util::time::Timestamp;
 use std::hint::black_box;
 use std::sync::Arc;
 

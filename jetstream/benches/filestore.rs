@@ -5,16 +5,16 @@
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
-use jetstream::consumer::ConsumerStore;
-use jetstream::consumer::files::ConsumerDirectory;
-use jetstream::deletes::DeleteBlock;
+use jetstream::consumer::store::ConsumerStore;
+use jetstream::consumer::store::files::ConsumerDirectory;
 use jetstream::disk::{Durability, RealDisk};
-use jetstream::filestore::record::{NamedHash, NewRecord, RecordKind};
-use jetstream::filestore::{FileStore, FileStoreOptions};
-use jetstream::filter::SubjectFilter;
+use jetstream::store::deletes::DeleteBlock;
+use jetstream::store::file::record::{NamedHash, NewRecord, RecordKind};
+use jetstream::store::file::{FileStore, FileStoreOptions};
+use jetstream::store::filter::SubjectFilter;
 use jetstream::store::{NewMessage, RandomSource, Store};
-use jetstream::time::{DateTime, Timestamp};
 use jetstream::types::StreamSequence;
+use jetstream::util::time::{DateTime, Timestamp};
 use std::fs::File;
 use std::hint::black_box;
 use std::io::Write;
@@ -279,7 +279,7 @@ fn searching_past_blocks(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Upkeep of many blocks that are mostly deletes, as streams with one message a subject have them.
+/// Maintenance of many blocks that are mostly deletes, as streams with one message a subject have them.
 fn compacting(criterion: &mut Criterion) {
     const HELD: u64 = 50_000;
     let scratch = tempfile::tempdir().expect("a directory");

@@ -7,9 +7,9 @@
 
 use jetstream::config::{StorageType, StreamConfig};
 use jetstream::disk::{DiskJob, RealDisk};
-use jetstream::filestore::{FileStore, FileStoreOptions};
+use jetstream::store::file::{FileStore, FileStoreOptions};
 use jetstream::store::{NewMessage, RandomSource, Store};
-use jetstream::time::{DateTime, Timestamp};
+use jetstream::util::time::{DateTime, Timestamp};
 use std::error::Error;
 use std::fs::{self, File};
 use std::hint::black_box;
@@ -55,7 +55,7 @@ struct Taken {
 }
 
 impl Taken {
-    const MOST: Taken = Taken { processor: u64::MAX, clock: u64::MAX };
+    const MAX: Taken = Taken { processor: u64::MAX, clock: u64::MAX };
 
     fn least(self, other: Taken) -> Taken {
         Taken { processor: self.processor.min(other.processor), clock: self.clock.min(other.clock) }
@@ -89,7 +89,7 @@ enum Syncs {
 const GROUP: usize = 1_000;
 
 /// Starts a commit on the other thread, when the one before it is done.
-fn commit_beside(
+fn spawn_commit(
     store: &mut FileStore,
     jobs: &SyncSender<Arc<DiskJob>>,
     done: &Receiver<()>,
@@ -137,7 +137,7 @@ fn store(dir: &Path, messages: usize, subjects: &[String], syncs: Syncs) -> Outc
                         store.sync()?;
                     }
                     Syncs::EachThousandBeside => {
-                        commit_beside(&mut store, &jobs, &done, &mut under_way)?;
+                        spawn_commit(&mut store, &jobs, &done, &mut under_way)?;
                     }
                 }
             }
@@ -211,7 +211,7 @@ fn main() -> Outcome<()> {
     ] {
         let subjects: Vec<String> = (0..count).map(|n| format!("orders.region.{n}")).collect();
         let longest = subjects.last().ok_or("no subject")?;
-        let (mut ours, mut bare, mut one_by_one) = (Taken::MOST, Taken::MOST, Taken::MOST);
+        let (mut ours, mut bare, mut one_by_one) = (Taken::MAX, Taken::MAX, Taken::MAX);
         for _ in 0..rounds {
             bare = bare.least(plain(scratch.path(), messages, longest, syncs, PIECE)?);
             one_by_one = one_by_one.least(plain(scratch.path(), messages, longest, syncs, 1)?);

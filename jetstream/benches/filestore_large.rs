@@ -6,11 +6,11 @@
 
 use jetstream::config::{StorageType, StreamConfig};
 use jetstream::disk::RealDisk;
-use jetstream::filestore::{FileStore, FileStoreOptions};
-use jetstream::filter::SubjectFilter;
+use jetstream::store::file::{FileStore, FileStoreOptions};
+use jetstream::store::filter::SubjectFilter;
 use jetstream::store::{NewMessage, RandomSource, Store};
-use jetstream::time::{DateTime, Timestamp};
 use jetstream::types::StreamSequence;
+use jetstream::util::time::{DateTime, Timestamp};
 use std::error::Error;
 use std::fs;
 use std::hint::black_box;

@@ -2,11 +2,11 @@
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream::config::{StorageType, StreamConfig};
-use jetstream::filter::SubjectFilter;
-use jetstream::memstore::MemoryStore;
+use jetstream::store::filter::SubjectFilter;
+use jetstream::store::memory::MemoryStore;
 use jetstream::store::{Lookup, NewMessage, Store};
-use jetstream::time::Timestamp;
 use jetstream::types::{MessageTtl, StreamSequence};
+use jetstream::util::time::Timestamp;
 use std::hint::black_box;
 
 /// Unoptimised builds only show that the bench runs, so they store less.

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream::config::{StorageType, StreamConfig};
-use jetstream::memstore::MemoryStore;
+use jetstream::store::memory::MemoryStore;
 use jetstream::stream::config::{ConfigContext, validate};
 use jetstream::stream::{Inbound, Stream, StreamContext};
-use jetstream::time::Timestamp;
+use jetstream::util::time::Timestamp;
 use std::hint::black_box;
 
 const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);

@@ -1,11 +1,11 @@
 //! Configuration of streams and consumers, in the exact JSON form of the API and of `meta.inf`.
 //!
-//! Spec 06 §3 gives names, order and which fields are always written. Durations are integer
+//! The reference decides names, order and which fields are always written. Durations are integer
 //! nanoseconds. Values are kept as they were given: checking and defaulting is the stream
 //! engine's work. A JSON `null` reads as the field's zero value.
 
 use crate::metadata::Metadata;
-use crate::time::DateTime;
+use crate::util::time::DateTime;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::fmt;
 use std::sync::Arc;
@@ -141,7 +141,7 @@ json_words! {
     All = "all",
     /// Every message.
     Explicit = "explicit",
-    /// Like `All`, by the answers to flow control.
+    /// Like `All`, by the replies to flow control.
     FlowControl = "flow_control",
 }
 

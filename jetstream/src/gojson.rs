@@ -1,7 +1,7 @@
 //! JSON as the reference writes it: compact, with `<`, `>`, `&` and the two Unicode line
 //! separators escaped, so that files and messages are the same byte for byte.
 
-use crate::steps;
+use crate::util::work_counter;
 use serde::Serialize;
 use serde_json::ser::{CompactFormatter, Formatter, Serializer};
 use std::io::{self, Write};
@@ -35,7 +35,7 @@ impl Formatter for HtmlSafe {
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     let mut out = Vec::new();
     value.serialize(&mut Serializer::with_formatter(&mut out, HtmlSafe))?;
-    steps::count(out.len());
+    work_counter::count(out.len());
     Ok(out)
 }
 

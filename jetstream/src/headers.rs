@@ -2,9 +2,9 @@
 //!
 //! A block is the line `NATS/1.0`, optionally with a status, then `Name: value` lines, each ended
 //! by CRLF, then an empty line. Names compare byte by byte. Fields are found without parsing the
-//! block, because stores look at two or three of them on every message (spec 06 §14).
+//! block, because stores look at two or three of them on every message.
 
-use crate::steps;
+use crate::util::work_counter;
 use memchr::memmem;
 
 /// The time to live of the message.
@@ -70,7 +70,7 @@ pub const SUBJECT: &str = "Nats-Subject";
 pub const SEQUENCE: &str = "Nats-Sequence";
 /// On messages read from a stream, when they were stored.
 pub const TIME_STAMP: &str = "Nats-Time-Stamp";
-/// The sequence of the message before this one, of its subject or in the answer.
+/// The sequence of the message before this one, of its subject or in the reply.
 pub const LAST_SEQUENCE: &str = "Nats-Last-Sequence";
 /// How many messages are still to come.
 pub const NUM_PENDING: &str = "Nats-Num-Pending";
@@ -134,7 +134,7 @@ pub fn remove_with_prefix(header: &mut Vec<u8>, prefix: &str) {
         }
         let Some(end) = memmem::find(&header[start..], CRLF) else { break };
         header.copy_within(rest..start, kept);
-        steps::count(start - rest);
+        work_counter::count(start - rest);
         kept += start - rest;
         rest = start + end + CRLF.len();
         search = rest;
@@ -265,7 +265,7 @@ mod tests {
         let mut block = b"NATS/1.0\r\n".to_vec();
         (0..1000).for_each(|_| block.extend_from_slice(b"A: 1\r\nB: 2\r\n"));
         block.extend_from_slice(CRLF);
-        let (taken, ()) = steps::of(|| remove(&mut block, "A"));
+        let (taken, ()) = work_counter::of(|| remove(&mut block, "A"));
         assert!(taken <= 14_000, "{taken}");
         assert_eq!(block.len(), 10 + 6_000 + 2);
     }

@@ -4,7 +4,7 @@
 //! wildcard positions, and each pair of groups is hash-joined on those tokens. The time is proportional to subjects
 //! times groups; lists with very many groups are refused.
 
-use crate::steps;
+use crate::util::work_counter;
 use ahash::RandomState;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -13,13 +13,13 @@ use std::ops::Range;
 use sublist::subject::tokens;
 
 /// Tokens that are looked at for one list: some milliseconds.
-const MOST_TOKENS: usize = 1 << 20;
+const MAX_TOKENS: usize = 1 << 20;
 
 /// The subjects have wildcards in too many different places.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct TooVarious;
+pub(crate) struct TooManyPatterns;
 
-impl std::fmt::Display for TooVarious {
+impl std::fmt::Display for TooManyPatterns {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("subjects have wildcards in too many different places to be compared")
     }
@@ -75,7 +75,7 @@ impl Shape {
         shapes: &[&Shape],
         end: usize,
         left: &mut usize,
-    ) -> Result<Vec<usize>, TooVarious> {
+    ) -> Result<Vec<usize>, TooManyPatterns> {
         spend(end + 1, left)?;
         let is_wild =
             |place: &usize| shapes.iter().any(|s| s.wildcards.binary_search(place).is_ok());
@@ -84,9 +84,9 @@ impl Shape {
 }
 
 /// Counts tokens that are looked at, up to the bound.
-fn spend(tokens: usize, left: &mut usize) -> Result<(), TooVarious> {
-    steps::count(tokens);
-    *left = left.checked_sub(tokens).ok_or(TooVarious)?;
+fn spend(tokens: usize, left: &mut usize) -> Result<(), TooManyPatterns> {
+    work_counter::count(tokens);
+    *left = left.checked_sub(tokens).ok_or(TooManyPatterns)?;
     Ok(())
 }
 
@@ -113,12 +113,17 @@ impl Subjects {
             groups.entry(Shape::of(subject)).or_default().push(places.len());
             places.push(start..hashes.len());
         }
-        steps::count(hashes.len());
+        work_counter::count(hashes.len());
         Subjects { hashes, places, groups, hasher }
     }
 
     /// One hash of the tokens of a subject in these places.
-    fn hash(&self, subject: usize, tokens: &[usize], left: &mut usize) -> Result<u64, TooVarious> {
+    fn hash(
+        &self,
+        subject: usize,
+        tokens: &[usize],
+        left: &mut usize,
+    ) -> Result<u64, TooManyPatterns> {
         spend(tokens.len() + 1, left)?;
         let place = self.places.get(subject).cloned().unwrap_or_default();
         let hashes = self.hashes.get(place).unwrap_or_default();
@@ -128,8 +133,8 @@ impl Subjects {
     }
 
     /// The first subject that has a literal subject in common with a later one, and the first such.
-    pub fn first_collision(&self) -> Result<Option<(usize, usize)>, TooVarious> {
-        let (mut first, mut left) = (None, MOST_TOKENS);
+    pub fn first_collision(&self) -> Result<Option<(usize, usize)>, TooManyPatterns> {
+        let (mut first, mut left) = (None, MAX_TOKENS);
         for (at, (shape, subjects)) in self.groups.iter().enumerate() {
             let others =
                 self.groups.iter().skip(at + 1).map(|(shape, others)| (shape, &others[..]));
@@ -160,8 +165,8 @@ impl Subjects {
     }
 
     /// The first subject that is a subset of another one.
-    pub fn first_covered(&self) -> Result<Option<usize>, TooVarious> {
-        let (mut first, mut left) = (None, MOST_TOKENS);
+    pub fn first_covered(&self) -> Result<Option<usize>, TooManyPatterns> {
+        let (mut first, mut left) = (None, MAX_TOKENS);
         for (wide, covering) in &self.groups {
             let end = if wide.is_full { wide.len - 1 } else { wide.len };
             let tokens = Shape::literal_places(&[wide], end, &mut left)?;
@@ -200,14 +205,14 @@ impl Subjects {
 pub(crate) fn have_collision<'a>(
     one: impl IntoIterator<Item = &'a [u8]>,
     other: impl IntoIterator<Item = &'a [u8]>,
-) -> Result<bool, TooVarious> {
+) -> Result<bool, TooManyPatterns> {
     let mut other = other.into_iter().peekable();
     if other.peek().is_none() {
         return Ok(false);
     }
     let one = Subjects::new(one);
     let other = Subjects::hashed_by(one.hasher.clone(), other);
-    let mut left = MOST_TOKENS;
+    let mut left = MAX_TOKENS;
     for (shape, subjects) in &one.groups {
         for (theirs, others) in &other.groups {
             spend(1, &mut left)?;
@@ -271,10 +276,10 @@ mod tests {
         let subjects: Vec<String> =
             literals.chain((0..10_000).map(|n| format!("*.c{n}.>"))).collect();
         let list = bytes(&subjects);
-        let (taken, found) = steps::of(|| Subjects::new(list.clone()).first_collision());
+        let (taken, found) = work_counter::of(|| Subjects::new(list.clone()).first_collision());
         assert_eq!(found, Ok(None));
         assert!(taken < 400_000, "{taken}");
-        let (taken, found) = steps::of(|| Subjects::new(list.clone()).first_covered());
+        let (taken, found) = work_counter::of(|| Subjects::new(list.clone()).first_covered());
         assert_eq!(found, Ok(None));
         assert!(taken < 400_000, "{taken}");
     }
@@ -287,8 +292,8 @@ mod tests {
             format!("{}.x{n}", tokens.join("."))
         };
         let subjects: Vec<String> = (0..1 << 14).map(subject).collect();
-        let (taken, found) = steps::of(|| Subjects::new(bytes(&subjects)).first_collision());
-        assert_eq!(found, Err(TooVarious));
+        let (taken, found) = work_counter::of(|| Subjects::new(bytes(&subjects)).first_collision());
+        assert_eq!(found, Err(TooManyPatterns));
         assert!(taken <= 2_000_000, "{taken}");
     }
 }

@@ -1,5 +1,5 @@
 //! Texts in quotes as the reference writes them where it does not use its JSON encoder: names and
-//! batch ids in acknowledgements, subjects in error texts (spec 07a §A3, §A7.1).
+//! batch ids in acknowledgements, subjects in error texts.
 
 use std::fmt::Write;
 

@@ -1,9 +1,9 @@
 //! The vocabulary of the stores: sequences, the state of a stream, totals and limits.
 //!
-//! Spec 06 §13, §15, §16. Nothing here does anything; the configuration structs are in
+//! Nothing here does anything; the configuration structs are in
 //! [`crate::config`].
 
-use crate::time::Timestamp;
+use crate::util::time::Timestamp;
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -114,7 +114,7 @@ pub struct LostStreamData {
     pub bytes: u64,
 }
 
-/// The state of a stream, in the form spec 06 §16 gives for JSON.
+/// The state of a stream, in the reference's JSON form.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 pub struct StreamState {
     /// Messages held.
@@ -184,7 +184,7 @@ impl Serialize for StreamState {
     }
 }
 
-/// How long a message may stay, by its `Nats-TTL` header (spec 06 §14.2).
+/// How long a message may stay, by its `Nats-TTL` header.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum MessageTtl {
     /// No header: the stream's limits alone decide.

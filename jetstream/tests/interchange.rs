@@ -10,17 +10,17 @@ use std::sync::Arc;
 
 use jetstream::backup::{BackupItem, BackupReader, MessageLimits};
 use jetstream::config::{ConsumerMeta, StorageType, StoreCompression, StreamConfig, StreamMeta};
-use jetstream::consumer::codec;
+use jetstream::consumer::store::codec;
 use jetstream::disk::{RealDisk, SimDisk};
-use jetstream::filestore::encryption::{Cipher, EncryptionConfig};
-use jetstream::filestore::restore::{Restore, RestoreError};
-use jetstream::filestore::{FileStore, FileStoreOptions};
-use jetstream::filter::SubjectFilter;
+use jetstream::store::file::encryption::{Cipher, EncryptionConfig};
+use jetstream::store::file::restore::{Restore, RestoreError};
+use jetstream::store::file::{FileStore, FileStoreOptions};
+use jetstream::store::filter::SubjectFilter;
 use jetstream::store::{
     ConsumerSnapshot, DiscardNewCheck, NewMessage, RandomSource, SnapshotRequest, Store,
 };
-use jetstream::time::{DateTime, Timestamp};
 use jetstream::types::{MessageTtl, StreamSequence};
+use jetstream::util::time::{DateTime, Timestamp};
 use serde::{Deserialize, Serialize};
 
 const KINDS: [&str; 7] = ["plain", "s2", "chacha", "aes", "aes-s2", "ttl", "kv"];

@@ -1,13 +1,13 @@
 //! Reads what the reference server wrote (see `data/encodings/README.md`).
 
 use jetstream::config::{ConsumerMeta, StreamMeta};
-use jetstream::consumer::codec;
-use jetstream::deletes::{DeleteBlock, ReplicatedState};
+use jetstream::consumer::store::codec;
 use jetstream::gojson;
 use jetstream::schedules::Schedules;
-use jetstream::seqset::SequenceSet;
-use jetstream::time::Timestamp;
-use jetstream::timewheel::TimeWheel;
+use jetstream::store::deletes::{DeleteBlock, ReplicatedState};
+use jetstream::store::seqset::SequenceSet;
+use jetstream::store::timewheel::TimeWheel;
+use jetstream::util::time::Timestamp;
 use serde::de::DeserializeOwned;
 
 fn bytes(name: &str) -> Vec<u8> {

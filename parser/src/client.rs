@@ -12,8 +12,6 @@
 //! Two fast paths, for whole publications and whole PINGs, accept only what is
 //! entirely regular; everything else takes the general path, which alone
 //! decides about errors.
-//!
-//! Implements spec 01 §2.
 
 pub use crate::error::ParseError;
 
@@ -78,7 +76,7 @@ pub enum Op<'a> {
     Connect(&'a [u8]),
     /// INFO with its JSON, which is the raw argument.
     Info(&'a [u8]),
-    /// HMSG: counts as an empty message to the empty subject (spec 01 §2.8).
+    /// HMSG: counts as an empty message to the empty subject.
     EmptyHmsg,
     /// The control line of a publication whose payload is incomplete or unterminated. Returned once, and only with
     /// [`Limits::announce`], for traces and pedantic clients. The caller must check the subject now, twice if
@@ -134,7 +132,7 @@ pub struct PubLine<'a> {
     pub reply: &'a [u8],
     /// Whether the verb was HPUB.
     pub is_hpub: bool,
-    /// Whether the payload is only incomplete; the reference then checks the line twice (spec 01 §2.4).
+    /// Whether the payload is only incomplete; the reference then checks the line twice.
     pub repeated: bool,
     /// The raw argument, for traces.
     pub arg: &'a [u8],

@@ -4,8 +4,6 @@
 //! formatting machinery; sizes a publisher wrote are echoed digit by digit.
 //! What is passed in must already be fit for a control line: subjects, replies
 //! and subscription ids come from parsed lines and hold no blanks.
-//!
-//! Implements spec 01 §3.1 and §5.2-5.4.
 
 use bytes::BufMut;
 

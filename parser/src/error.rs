@@ -1,10 +1,9 @@
 //! Errors in a client's input.
 //!
 //! Every variant ends the connection. Some are answered with an `-ERR` line,
-//! the others close silently; all are logged. The texts are the protocol's
-//! (spec 01 §2.5-2.7 and §7.1).
+//! the others close silently; all are logged. The texts are the protocol's.
 
-use crate::quote::quote;
+use crate::compat::quote::quote;
 use crate::state::State;
 
 /// Bytes of input shown in the log line of a parse error.
@@ -154,7 +153,7 @@ impl std::error::Error for ParseError {}
 /// The input shown in the log for a wrong byte at `start`: 32 bytes, quoted.
 ///
 /// When fewer remain, the last byte of the buffer is left out; nothing left
-/// gives an empty pair of quotes (spec 01 §2.5).
+/// gives an empty pair of quotes.
 #[must_use]
 pub fn snippet(buf: &[u8], start: usize) -> String {
     let rest = buf.get(start..).unwrap_or_default();

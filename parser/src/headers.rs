@@ -7,13 +7,11 @@
 //! ```
 //!
 //! A block that a client sends is opaque: nothing checks that it looks like
-//! this (spec 01 §5.1). So every function here takes any bytes, finds in them
+//! this. So every function here takes any bytes, finds in them
 //! what it can and leaves the rest alone. Keys are compared with their case
 //! unless a function says otherwise.
 //!
 //! Edits return a new block, or `None` if the rules leave nothing worth sending; the message then has no headers.
-//!
-//! Implements spec 01 §5.1 and spec 05 §4.3.
 
 /// The version line that begins a header block.
 pub const VERSION_LINE: &[u8] = b"NATS/1.0\r\n";

@@ -12,23 +12,21 @@
 //! - [`mqtt`]: packets of MQTT 3.1.1 and 5.
 //! - [`proxy`]: the PROXY protocol header before a client's bytes.
 //! - [`redact`]: removing secrets from a CONNECT for protocol traces.
-//! - [`json_input`]: JSON from peers, validated as the reference does.
-//! - [`quote`]: quoting of bytes for logs and error texts.
+//! - [`compat::json_read`]: JSON from peers, validated as the reference does.
+//! - [`compat::quote`]: quoting of bytes for logs and error texts.
 //! - [`websocket`]: the frames of connections over WebSocket.
 
 #![forbid(unsafe_code)]
 
 pub mod client;
+pub mod compat;
 pub mod encode;
 pub mod error;
 pub mod headers;
-pub mod json_input;
 pub mod line;
 pub mod link;
 pub mod mqtt;
-mod printable;
 pub mod proxy;
-pub mod quote;
 pub mod redact;
 pub mod state;
 pub mod websocket;

@@ -8,8 +8,6 @@
 //! back in, so that no byte is searched twice.
 //!
 //! Invariant: every slice handed out lies inside the buffer that was passed in.
-//!
-//! Implements spec 01 §2.1-2.4 and §2.7 and spec 05 §1.1.
 
 use crate::state::State;
 
@@ -157,7 +155,7 @@ pub struct ControlLineTooLong;
 ///
 /// The first byte of an argument belongs to it whatever it is, even a line end.
 /// If a CR follows it anywhere before the LF, the last byte before the LF is
-/// dropped (spec 01 §2.3): normally that is the CR itself. Unlike in the
+/// dropped: normally that is the CR itself. Unlike in the
 /// reference the outcome does not depend on where reads were cut.
 ///
 /// # Errors

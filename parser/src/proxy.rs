@@ -15,12 +15,10 @@
 //! The decoder has the parsers' buffer contract: the caller keeps the unconsumed bytes, at most 107. Version 2
 //! extensions, up to 64 KiB, are skipped as they arrive. The caller handles timeouts, and asks the decoder for an error
 //! text that names the part being read.
-//!
-//! Implements spec 01 §11.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::quote::quote;
+use crate::compat::quote::quote;
 
 const V1_PREFIX: &[u8] = b"PROXY ";
 const V1_MAX_LINE: usize = 107;

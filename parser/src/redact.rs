@@ -1,6 +1,4 @@
 //! Taking the secrets out of a CONNECT before it is shown in a protocol trace.
-//!
-//! Implements the redaction of spec 01 §13.2.
 
 use std::borrow::Cow;
 

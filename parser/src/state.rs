@@ -1,7 +1,7 @@
 //! The states of the text protocol's grammar, one per byte of every verb.
 //!
 //! The numbers appear in the log line of a parse error, so they are part of the
-//! observable behaviour (spec 01 §2.5). Verbs are walked letter by letter here
+//! observable behaviour. Verbs are walked letter by letter here
 //! only when a parser's fast dispatch did not recognise them, which keeps two
 //! things exact: an error is found at the very byte that causes it, and mixed
 //! case and cut verbs are accepted.

@@ -7,8 +7,8 @@
 //!
 //! The caller owns the bytes and passes them in as they arrive, cut anywhere; the decoder keeps only a partial header
 //! or control frame. Frame boundaries mean nothing to the protocols above, so payload is returned as it arrives, and
-//! the pass that unmasks it also moves it to the caller's target offset. Checks, their order and their texts are those
-//! of spec 09 §7.
+//! the pass that unmasks it also moves it to the caller's target offset. Checks, their order and their texts are the
+//! reference's.
 
 mod mask;
 
@@ -230,7 +230,7 @@ impl Decoder {
                     self.phase = NEW_HEADER;
                     match opcode {
                         PING => return Ok(Some(Event::Ping(payload))),
-                        CLOSE => return Ok(Some(Event::Close(close_answer(payload)?))),
+                        CLOSE => return Ok(Some(Event::Close(close_response(payload)?))),
                         _ => {}
                     }
                 }
@@ -254,7 +254,7 @@ impl Decoder {
                 self.phase = Phase::Header { bytes, len };
                 return Ok(false);
             }
-            self.judge(bytes[0], bytes[1])?;
+            self.validate(bytes[0], bytes[1])?;
         }
         let short = bytes[1] & !MASKED;
         let key_at = match short {
@@ -288,7 +288,7 @@ impl Decoder {
     }
 
     /// Validates a frame by the first two bytes of its header.
-    fn judge(&mut self, first: u8, second: u8) -> Result<(), Violation> {
+    fn validate(&mut self, first: u8, second: u8) -> Result<(), Violation> {
         let (last, compressed) = (first & FINAL != 0, first & COMPRESSED != 0);
         if first & RESERVED != 0 {
             return Err(Violation::ReservedBits);
@@ -333,7 +333,7 @@ impl Decoder {
 }
 
 /// The payload to answer a close frame with: its own, as far as it is valid.
-fn close_answer(payload: Vec<u8>) -> Result<Vec<u8>, Violation> {
+fn close_response(payload: Vec<u8>) -> Result<Vec<u8>, Violation> {
     let (code, reason) = match payload.as_slice() {
         [] => return Ok(payload),
         [_] => return Err(Violation::CloseTooShort),

@@ -1,12 +1,12 @@
 //! Addresses as text: `host:port` parsing, what a server advertises of itself, and the counted
-//! set of what others advertised ("spec 01, 3.6").
+//! set of what others advertised.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
 use crate::base::process::host::is_global_unicast;
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 
 /// Joins host and port; a host that holds a colon is put in brackets.
 pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {

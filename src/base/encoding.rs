@@ -1,4 +1,4 @@
-//! Compressed answers (spec 04 §4.2).
+//! Compressed answers.
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -6,7 +6,7 @@ use parser::headers;
 use snap::write::FrameEncoder;
 use std::io::Write;
 
-/// How an answer is encoded.
+/// How a reply is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     /// As it is, without saying so.

@@ -1,4 +1,4 @@
-//! Times, durations and rules of omission in monitoring documents (spec 04 §1).
+//! Times, durations and rules of omission in monitoring documents.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;

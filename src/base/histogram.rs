@@ -38,7 +38,7 @@ impl Histogram {
     }
 
     /// Counts a value.
-    pub fn note(&self, value: u64) {
+    pub fn record(&self, value: u64) {
         let mut class = 0;
         let mut end = self.first;
         while class < CLASSES && value > end {
@@ -85,7 +85,7 @@ mod tests {
     fn values_count_in_their_class_and_all_above() {
         let histogram = Histogram::new(10);
         for value in [0, 10, 11, 40, 41, u64::MAX / 8] {
-            histogram.note(value);
+            histogram.record(value);
         }
         let mut snapshot = histogram.snapshot();
         assert_eq!(snapshot.classes[..4], [(10, 2), (40, 4), (160, 5), (640, 5)]);

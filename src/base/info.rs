@@ -1,6 +1,6 @@
-//! The INFO line (spec 01 §3): what the server tells a connection of itself.
+//! The INFO line: what the server tells a connection of itself.
 
-use parser::json_input::JsonError;
+use parser::compat::json_read::JsonError;
 use serde::Serialize;
 
 /// The version announced to clients, peers and monitoring: client libraries compare it.
@@ -12,7 +12,7 @@ pub const GIT_COMMIT: &str = env!("NATS_SERVER_GIT_COMMIT");
 /// The client protocol level.
 pub const PROTO: i32 = 1;
 /// The JetStream API level.
-pub const API_LEVEL: u32 = jetstream::api_level::API_LEVEL;
+pub const API_LEVEL: u32 = jetstream::api::level::API_LEVEL;
 /// What `go` says: the field names the runtime.
 pub const RUNTIME: &str = concat!("rust-", env!("CARGO_PKG_RUST_VERSION"));
 
@@ -108,10 +108,10 @@ pub struct Info {
     pub xkey: String,
 }
 
-/// Judges an INFO that a client sent; there is nothing to learn from it (spec 01 §2.2).
+/// Validates an INFO that a client sent; there is nothing to learn from it.
 ///
 /// # Errors
 /// It is no JSON, or a field has the wrong type.
-pub fn judge_client_info(json: &[u8]) -> Result<(), JsonError> {
+pub fn validate_client_info(json: &[u8]) -> Result<(), JsonError> {
     parser::link::Info::decode(json).map(|_| ())
 }

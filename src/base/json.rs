@@ -1,4 +1,4 @@
-//! JSON as the reference writes it ("spec 04, 1.1" and "spec 01, 3.1").
+//! JSON as the reference writes it.
 //!
 //! Clients and tools compare and sometimes scan these texts, so besides being JSON they keep the
 //! reference's choices: `<`, `>`, `&`, U+2028 and U+2029 are escaped inside strings, and numbers

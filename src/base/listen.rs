@@ -86,7 +86,7 @@ pub fn host_port(host: &str, port: u16) -> String {
 }
 
 /// Listens on a host and port, and tells the actual address. `0.0.0.0` and `::` take connections
-/// of both families (spec 01 §10).
+/// of both families.
 ///
 /// # Errors
 /// When the host has no address, the port is no port, or the system refuses.

@@ -1,4 +1,4 @@
-//! Decoding and checking of the textual form of NATS keys (spec 03 §1.1).
+//! Decoding and checking of the textual form of NATS keys.
 //!
 //! A key is base32 text over `prefix ‖ payload ‖ crc16`. This module only reads that text: it
 //! answers "is this a public key of that type" for the configuration and hands out the decoded

@@ -56,16 +56,16 @@ impl Reactors {
     }
 
     /// Sends a message to every reactor.
-    pub(crate) fn tell_all(&self, message: impl Fn() -> Message) {
+    pub(crate) fn notify_all(&self, message: impl Fn() -> Message) {
         for sender in self.senders.get().into_iter().flatten() {
             sender.send(message());
         }
     }
 
     /// Records the duration of one pass of a reactor's event loop.
-    pub fn note_pass(&self, index: usize, nanos: u64) {
+    pub fn record_pass(&self, index: usize, nanos: u64) {
         if let Some(passes) = self.passes.get(index) {
-            passes.note(nanos);
+            passes.record(nanos);
         }
     }
 

@@ -65,7 +65,7 @@ pub struct Reloaded {
     pub untrusted_proxies: Vec<String>,
 }
 
-/// What JetStream has to know of the leafnode connections that this server dials (spec 08b §18).
+/// What JetStream has to know of the leafnode connections that this server dials.
 pub enum HubEvent {
     /// The system account is connected; whether the hub's JetStream domain is this server's too.
     SharesDomain(bool),
@@ -89,7 +89,7 @@ pub struct ServerConnections {
     /// The OCSP status of certificates.
     pub ocsp: Arc<Ocsp>,
     /// An `AccountsChanged` message is pending, so further changes need not send another.
-    pub accounts_told: AtomicBool,
+    pub accounts_reported: AtomicBool,
     /// TLS for clients and monitoring.
     tls: RwLock<Option<Arc<ServerTls>>>,
     tls_rate: Option<RateLimit>,
@@ -98,7 +98,7 @@ pub struct ServerConnections {
     /// The port for clients over WebSocket, if there is one.
     websocket: Option<Arc<websocket::Port>>,
     /// The MQTT hub, if there is an MQTT port.
-    mqtt: Option<Arc<mqtt::Hub>>,
+    mqtt: Option<Arc<mqtt::MqttService>>,
     /// Routes to other servers, where there is a cluster.
     pub(crate) cluster: OnceLock<Arc<Cluster>>,
     /// Leafnode connections, where there are any.
@@ -155,12 +155,12 @@ impl ServerConnections {
         let server = ServerConnections {
             reactors: reactors.clone(),
             ocsp,
-            accounts_told: AtomicBool::new(false),
+            accounts_reported: AtomicBool::new(false),
             tls: RwLock::new(None),
             tls_rate: RateLimit::new(rate),
             http_tls,
             websocket,
-            mqtt: mqtt::Hub::new(&options, &core.info().server_name, mqtt_tls, reactors),
+            mqtt: mqtt::MqttService::new(&options, &core.info().server_name, mqtt_tls, reactors),
             cluster: OnceLock::new(),
             leafnodes: OnceLock::new(),
             gateways: OnceLock::new(),
@@ -203,7 +203,7 @@ impl ServerConnections {
     }
 
     /// The MQTT hub, if there is an MQTT port.
-    pub fn mqtt(&self) -> Option<&Arc<mqtt::Hub>> {
+    pub fn mqtt(&self) -> Option<&Arc<mqtt::MqttService>> {
         self.mqtt.as_ref()
     }
 
@@ -318,9 +318,9 @@ impl ServerConnections {
         let server = Arc::downgrade(self);
         self.account_registry().on_change(Box::new(move || {
             if let Some(server) = server.upgrade()
-                && !server.accounts_told.swap(true, Ordering::AcqRel)
+                && !server.accounts_reported.swap(true, Ordering::AcqRel)
             {
-                server.reactors.tell_all(|| Message::AccountsChanged);
+                server.reactors.notify_all(|| Message::AccountsChanged);
             }
         }));
     }
@@ -329,7 +329,7 @@ impl ServerConnections {
     pub fn reload_connections(&self, reloaded: Reloaded) {
         let reloaded = Arc::new(reloaded);
         let (done, all_done) = mpsc::channel();
-        self.reactors.tell_all(|| Message::Reloaded(reloaded.clone(), done.clone()));
+        self.reactors.notify_all(|| Message::Reloaded(reloaded.clone(), done.clone()));
         drop(done);
         // Each reactor drops its end when it is done. One that has stopped never takes the message.
         let look_again = std::time::Duration::from_millis(100);

@@ -27,13 +27,13 @@ impl Rig {
     fn new(config: &str) -> Rig {
         let mut options = Options::default();
         options.load_text(&ProcessEnvironment, config).expect("a configuration");
-        options.set_baseline();
+        options.apply_defaults();
         let options = Arc::new(options);
         let core = ServerCore::new(options.clone(), Arc::new(Logger::new())).expect("accounts");
         let server = ServerConnections::new(core).expect("no certificates");
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         if options.cluster.port.is_set() {
-            let settings = links::cluster::settings(&server, &options, address);
+            let settings = links::route::manager::settings(&server, &options, address);
             let _ = server.cluster.set(Arc::new(Cluster::new(settings, None, address, 0)));
         }
         if options.gateway.port.is_set() {
@@ -166,13 +166,13 @@ fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
     let connect = |level: u8| {
         [&b"\x10\x13\0\x04MQTT"[..], &[level], b"\xc2\0\0\0\x01c\0\x01u\0\x01q"].concat()
     };
-    for (packet, answer) in [
+    for (packet, response) in [
         (connect(9), &b"\x20\x02\0\x01"[..]),
         (connect(4), b"\x20\x02\0\x05"),
         (b"\xc0\0".to_vec(), b""),
     ] {
         let device = rig.connect(Listener::Mqtt, "");
-        assert_eq!(rig.ask_bytes(device, &packet), answer, "{packet:?}");
+        assert_eq!(rig.ask_bytes(device, &packet), response, "{packet:?}");
         assert!(!rig.is_open(device));
     }
 }
@@ -208,7 +208,7 @@ fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
         rig.connect(Listener::Route, "CONNECT {\"user\":\"u\",\"pass\":\"guess\"}\r\n");
     }
     assert_eq!(rig.server.hash_pool.waiting(), 3);
-    rig.wait(links::common::HANDSHAKE * 2);
+    rig.wait(links::state::HANDSHAKE * 2);
     assert_eq!(rig.server.hash_pool.waiting(), 0);
 }
 
@@ -348,7 +348,7 @@ mod full_inboxes {
     use eventloop::Stager;
     use std::collections::VecDeque;
 
-    /// A server with a shard that reads nothing: a stream stores `orders`, and `raft` has priority.
+    /// A server with a shard that reads nothing: a stream stores `commands`, and `raft` has priority.
     fn rig_with_shard(config: &str) -> (Rig, Arc<Inbox>) {
         let (rig, inbox) = (Rig::new(config), Inbox::with_priority());
         let shard = rig.internal_client(&inbox);
@@ -419,8 +419,8 @@ mod full_inboxes {
         let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
         let route = rig.route("R", "RS+ $G ack\r\n");
         let queued = fill(&rig, "orders", INBOX_REFUSE_LINKS_BYTES);
-        let answer = rig.ask(route, "RMSG $G orders 0\r\n\r\nRMSG $G orders ack 0\r\n\r\n");
-        let (line, rest) = answer.split_once("\r\n").expect("an answer");
+        let response = rig.ask(route, "RMSG $G orders 0\r\n\r\nRMSG $G orders ack 0\r\n\r\n");
+        let (line, rest) = response.split_once("\r\n").expect("an answer");
         let (header, body) = rest.split_once("\r\n\r\n").expect("a header");
         assert_eq!(line, format!("HMSG $G ack {} {}", header.len() + 4, rest.len() - 2));
         assert_eq!(header, "NATS/1.0 429 Too Many Requests");

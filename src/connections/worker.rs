@@ -6,16 +6,16 @@ use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::tls::verifier::{self, Refusal};
 use crate::connections::client::Client;
 use crate::connections::http;
-use crate::connections::links::cluster::Dialed;
-use crate::connections::links::gateway::Gateway;
-use crate::connections::links::gateways::DialedGateway;
-use crate::connections::links::leaf::{Leaf, Upgraded};
-use crate::connections::links::leafnodes::DialedLeaf;
-use crate::connections::links::route::Route;
-use crate::connections::mqtt::{self, Tools};
+use crate::connections::links::gateway::connection::Gateway;
+use crate::connections::links::gateway::manager::DialedGateway;
+use crate::connections::links::leafnode::connection::{Leaf, Upgraded};
+use crate::connections::links::leafnode::manager::DialedLeaf;
+use crate::connections::links::route::connection::Route;
+use crate::connections::links::route::manager::Dialed;
+use crate::connections::mqtt::{self, ReactorContext};
 use crate::connections::server::{Listener, Reloaded, ServerConnections};
 use crate::connections::websocket::frames::Frames;
-use crate::connections::websocket::opening::Opening;
+use crate::connections::websocket::pre_connect::PreConnect;
 use crate::connections::websocket::upgrade::{Protocol, Upgrade};
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::Fanout;
@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 
 /// Input of at least this size is timed.
 const TIMED_INPUT_BYTES: usize = 4 * 1024;
-/// Input that takes this long to process is logged (spec 01 §1, read-loop slow warning).
+/// Input that takes this long to process is logged.
 const SLOW_INPUT: Duration = Duration::from_secs(2);
 
 /// What other threads send to a reactor.
@@ -47,9 +47,9 @@ pub enum Message {
     /// Take over a connection to another cluster.
     AdoptGateway(Box<DialedGateway>, TcpStream, SocketAddr),
     /// The cluster has orders for a route.
-    FollowOrders(Token),
+    RunCommands(Token),
     /// A link has interest changes to send.
-    TellInterest(Token),
+    SendInterest(Token),
     /// The server's INFO for clients has changed.
     InfoChanged,
     /// Servers have joined or left the cluster.
@@ -65,7 +65,7 @@ pub enum Message {
     /// An event for an MQTT connection.
     Mqtt(Token, Box<mqtt::Event>),
     /// Announce lame duck mode to one client.
-    TellLameDuck(Token),
+    AnnounceLameDuck(Token),
     /// Stop accepting clients, and announce lame duck mode to the connected ones.
     LameDuck,
     /// Close everything and end.
@@ -81,7 +81,7 @@ pub enum Connection {
     /// A client that speaks HTTP.
     Http(Box<http::Connection>),
     /// A WebSocket connection before its upgrade.
-    Opening(Box<Opening>),
+    Opening(Box<PreConnect>),
     /// A server of the same cluster.
     Route(Box<Route>),
     /// A leafnode, or the server that this one is a leafnode of.
@@ -152,7 +152,7 @@ fn accept_client(
     io: &mut Io<'_>,
 ) -> Connection {
     if let Some(port) = server.websocket().filter(|_| listener == Listener::WebSocket).cloned() {
-        return Connection::Opening(Box::new(Opening::accepted(server, port, index, peer, io)));
+        return Connection::Opening(Box::new(PreConnect::accepted(server, port, index, peer, io)));
     }
     let hub = server.mqtt().filter(|_| listener == Listener::Mqtt).cloned();
     let kind = if hub.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
@@ -216,12 +216,12 @@ impl Worker {
     }
 
     /// Returns the resources that an MQTT connection borrows.
-    fn tools(&mut self) -> Tools<'_> {
+    fn tools(&mut self) -> ReactorContext<'_> {
         if self.message.capacity() > KEPT_MESSAGE_BYTES {
             self.message = Vec::new();
         }
         let Worker { fanout, traffic, message, .. } = self;
-        Tools { fanout, traffic, message }
+        ReactorContext { fanout, traffic, message }
     }
 
     /// Takes over a socket, and runs the connection that `origin` asks for on it.
@@ -326,7 +326,7 @@ impl Worker {
     }
 
     /// Creates the client or leafnode connection for an accepted WebSocket upgrade.
-    fn upgraded(&self, opening: &mut Opening, io: &mut Io<'_>, upgrade: Upgrade) -> Connection {
+    fn upgraded(&self, opening: &mut PreConnect, io: &mut Io<'_>, upgrade: Upgrade) -> Connection {
         let server = self.server.clone();
         io.add_layer(Box::new(Frames::new(upgrade.framing, upgrade.response)));
         let leafnodes = server.leafnodes().filter(|_| upgrade.protocol == Protocol::Leafnode);
@@ -583,14 +583,14 @@ impl Service for Worker {
             Message::AdoptRoute(dialed, stream, peer) => {
                 self.adopt(core, Origin::Route(Some(dialed)), stream, peer)
             }
-            Message::FollowOrders(token) => {
-                self.with_route(core, token, |route, io| route.follow_orders(io));
+            Message::RunCommands(token) => {
+                self.with_route(core, token, |route, io| route.run_commands(io));
             }
-            Message::TellInterest(token) => {
+            Message::SendInterest(token) => {
                 core.with(self, token, |_, conn, io| match conn {
-                    Connection::Route(route) => route.tell(io),
-                    Connection::Leaf(leaf) => leaf.tell(io),
-                    Connection::Gateway(gateway) => gateway.tell(io),
+                    Connection::Route(route) => route.notify(io),
+                    Connection::Leaf(leaf) => leaf.notify(io),
+                    Connection::Gateway(gateway) => gateway.notify(io),
                     Connection::Client(_)
                     | Connection::Mqtt(_)
                     | Connection::Http(_)
@@ -613,7 +613,7 @@ impl Service for Worker {
             }),
             Message::AccountsChanged => {
                 // Clear the flag first, so that any later change sends a new message.
-                self.server.accounts_told.store(false, Ordering::Release);
+                self.server.accounts_reported.store(false, Ordering::Release);
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Route(route) => route.accounts_changed(io),
                     Connection::Leaf(leaf) => leaf.accounts_changed(io),
@@ -642,7 +642,7 @@ impl Service for Worker {
                 verifier::set_refusal(refusal);
                 core.resume_handshake(self, token, handshake);
             }
-            Message::TellLameDuck(token) => {
+            Message::AnnounceLameDuck(token) => {
                 core.with(self, token, |_, conn, io| {
                     if let Connection::Client(client) = conn {
                         client.lame_duck(io);
@@ -675,10 +675,10 @@ impl Service for Worker {
                     client => client.with_client(io, |c, io| c.account_fetched(io, fetched)),
                 });
             }
-            Message::Notice(token, Notice::CalloutAnswered(outcome)) => {
+            Message::Notice(token, Notice::CalloutReplied(outcome)) => {
                 core.with(self, token, |_, conn, io| match conn {
-                    Connection::Leaf(leaf) => leaf.callout_answered(io, *outcome),
-                    client => client.with_client(io, |c, io| c.callout_answered(io, *outcome)),
+                    Connection::Leaf(leaf) => leaf.callout_replied(io, *outcome),
+                    client => client.with_client(io, |c, io| c.callout_replied(io, *outcome)),
                 });
             }
             Message::Notice(token, Notice::Expel(reason, text)) => {
@@ -727,7 +727,7 @@ impl Service for Worker {
 
     fn pass_ended(&mut self, took: Duration) {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.server.reactors.note_pass(self.index, nanos);
+        self.server.reactors.record_pass(self.index, nanos);
         // Add this pass's forwarded and client traffic to the server's counters.
         self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
         let t = std::mem::take(&mut self.traffic);

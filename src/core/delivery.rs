@@ -2,8 +2,8 @@
 //!
 //! One [`Fanout`] per delivering thread. It finds the matches through a cache of its own (valid
 //! while the account's sublist has not changed), picks members of queue groups, and stages; no lock
-//! is taken per message. Implements spec 01 §5.5–5.9 for messages of any origin, and the rules of
-//! spec 05 §4 for which of them go to which kind of connection.
+//! is taken per message. It takes messages of any origin, and decides
+//! which of them go to which kind of connection.
 //!
 //! Its tests need the kinds of connections, and are therefore one layer up, in `connections/tests.rs`.
 
@@ -513,7 +513,7 @@ impl Fanout {
                         && let Some(client) = origin.client
                         && Requests::is_measured(message.routed_by())
                     {
-                        account.results().answers(account, message.routed_by(), client);
+                        account.results().responses(account, message.routed_by(), client);
                     }
                     if takes(&origin.source(), &target(sub), is_response) {
                         add_link(&mut links, sub, None);
@@ -552,7 +552,7 @@ impl Fanout {
         Delivered { any }
     }
 
-    /// One member of the group gets the message (spec 01 §5.9, spec 05 §4.2).
+    /// One member of the group gets the message.
     #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be taken apart.
     fn serve_queue_group<'m>(
         &mut self,

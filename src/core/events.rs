@@ -1,11 +1,11 @@
-//! Events for the system account, as connections and delivery report them (spec 04 §4, §5).
+//! Events for the system account, as connections and delivery report them.
 
 use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::format::Time;
 use crate::base::process::banner::KNOWN_FEATURE_FLAGS;
 use crate::core::account::Account;
-use crate::core::latency::{Half, Report};
+use crate::core::latency::{PartialLatency, Report};
 use crate::core::peers::ClientShared;
 use crate::core::server::ServerCore;
 use serde::Serialize;
@@ -38,7 +38,7 @@ pub trait Events: Send + Sync {
     fn measured(&self, report: Report);
 
     /// Reports one half of a latency measurement whose requestor and responder are on different servers.
-    fn half_measured(&self, half: Half);
+    fn half_measured(&self, half: PartialLatency);
 
     /// The sequence number for the next [`ServerInfo`].
     fn next_seq(&self) -> u64;
@@ -72,7 +72,7 @@ const FLAG_JETSTREAM: u64 = 1;
 /// Snapshots of streams in binary form are understood.
 const FLAG_BINARY_SNAPSHOT: u64 = 2;
 
-/// RAFT groups follow `cluster_traffic: owner` (spec 08a §2).
+/// RAFT groups follow `cluster_traffic: owner`.
 const FLAG_ACCOUNT_TRAFFIC: u64 = 4;
 
 impl ServerInfo {

@@ -36,7 +36,7 @@ impl std::fmt::Display for StartError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             StartError::Listen(e) => {
-                let quoted = parser::quote::quote(e.to_string().as_bytes());
+                let quoted = parser::compat::quote::quote(e.to_string().as_bytes());
                 write!(f, "Error listening on port: {}, {quoted}", e.address())
             }
             StartError::Accounts(text) => f.write_str(text),

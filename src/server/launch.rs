@@ -26,7 +26,7 @@ impl Launch {
 }
 
 impl Server {
-    /// Writes the ports file, if the options ask for one (spec 02 §8.3).
+    /// Writes the ports file, if the options ask for one.
     pub fn write_ports_file(&self) {
         let options = self.options();
         let Some(launch) = self.launch() else { return };

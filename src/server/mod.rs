@@ -45,7 +45,7 @@ impl Deref for Server {
 }
 
 impl Server {
-    /// A server that does not listen yet. The options' baseline is set and validated.
+    /// A server that does not listen yet. The options have their defaults and are validated.
     ///
     /// # Errors
     /// When the system gives no randomness for the server's keys, the configured system account does

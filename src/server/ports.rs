@@ -97,7 +97,7 @@ impl Server {
                 format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
             return Err(StartError::Routes(text));
         }
-        let settings = crate::connections::links::cluster::settings(self, options, address);
+        let settings = crate::connections::links::route::manager::settings(self, options, address);
         let seed = self.random_below(u64::MAX);
         let _ = self.cluster.set(Arc::new(Cluster::new(settings, tls, address, seed)));
         Ok(Some(TcpListener::from_std(listener)))

@@ -1,4 +1,4 @@
-//! What a reload replaces in the server (spec 02 §11.6).
+//! What a reload replaces in the server.
 
 use super::Server;
 use crate::base::config::options::Options;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// The new options, and the TLS configurations and authenticator built from them.
 pub struct Replacement {
-    /// The options, with their baseline set and validated.
+    /// The options, with their defaults applied and validated.
     pub options: Arc<Options>,
     /// The client port's TLS configuration for new handshakes.
     pub tls: Option<Arc<ServerTls>>,

@@ -166,9 +166,9 @@ impl Server {
         let Some(resolver) = self.resolver.lock().take() else { return Ok(()) };
         let operators = self.authenticator().operators().cloned();
         let operators = operators.unwrap_or_default();
-        let orders = loader::start(self, operators, resolver, self.bootstraps)?;
-        let _ = self.hooks.accounts.set(orders.clone());
-        let _ = self.account_loader.set(orders);
+        let commands = loader::start(self, operators, resolver, self.bootstraps)?;
+        let _ = self.hooks.accounts.set(commands.clone());
+        let _ = self.account_loader.set(commands);
         crate::services::jetstream::fetch_stored_accounts(self);
         Ok(())
     }
@@ -196,12 +196,12 @@ impl Server {
         }
     }
 
-    /// Runs the `upkeep` thread: samples traffic for the status page, and picks up renewed certificates.
+    /// Runs the `maintenance` thread: samples traffic for the status page, and picks up renewed certificates.
     fn look_around(self: &Arc<Server>) {
         let mut certificates = CertificateFiles::default();
         loop {
             let now = Instant::now();
-            self.monitor.history.note(now, totals(self).0);
+            self.monitor.history.record(now, totals(self).0);
             self.monitor.status.tidy(now);
             certificates.follow(self);
             if self.lifetime.sleep_unless_stopped(history::INTERVAL) {

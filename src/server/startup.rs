@@ -1,4 +1,4 @@
-//! From options to a running server, and from signals to its end (spec 02 §8 and §9).
+//! From options to a running server, and from signals to its end.
 
 mod check;
 mod migration;
@@ -90,13 +90,13 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
     }
 }
 
-/// Runs a server until it is told to stop. `options` are those of flags and file, their baseline
+/// Runs a server until it is told to stop. `options` are those of flags and file, their defaults
 /// not set yet; `launch` says how the process was started.
 ///
 /// # Errors
 /// Returns the exit status and message if the server cannot start.
 pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
-    options.set_baseline();
+    options.apply_defaults();
     validate(&mut options, &VerifiedClaims).map_err(|e| refused(&e, &options))?;
     let log = Arc::new(Logger::new());
     panic::exit_on_panic(log.clone());

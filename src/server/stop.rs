@@ -1,4 +1,4 @@
-//! The end of a server: lame duck mode and shutdown (spec 01 §12).
+//! The end of a server: lame duck mode and shutdown.
 
 use super::Server;
 use crate::base::closed::ClosedState;
@@ -38,7 +38,7 @@ impl Server {
         // Stop services while connections are still open: JetStream notifies waiting pull requests.
         self.stop_jetstream();
         self.lifetime.close_inboxes();
-        self.reactors.tell_all(|| Message::Shutdown);
+        self.reactors.notify_all(|| Message::Shutdown);
         self.lifetime.join_threads();
         self.log.noticef(format_args!("Server Exiting.."));
         self.lifetime.end_shutdown();
@@ -56,7 +56,7 @@ impl Server {
     }
 
     /// Enters lame duck mode: no new clients, the present ones are told and then closed one by one
-    /// within the configured time, and the server shuts down (spec 01 §12.2). Blocks until done.
+    /// within the configured time, and the server shuts down. Blocks until done.
     pub fn lame_duck_shutdown(self: &Arc<Server>) {
         if !self.lifetime.begin_lame_duck() {
             return;
@@ -66,7 +66,7 @@ impl Server {
         if let Some(system) = self.system() {
             system.lame_duck();
         }
-        self.reactors.tell_all(|| Message::LameDuck);
+        self.reactors.notify_all(|| Message::LameDuck);
         // Do this first, so that the server leads no group if it is killed after a short grace period.
         self.hand_over_leadership();
         if let Some(cluster) = self.cluster() {

@@ -3,11 +3,11 @@
 use super::callout::thread::CalloutThread;
 use super::jetstream::{self, Handle};
 use super::monitor::Monitor;
-use super::operator::loader::Order;
+use super::operator::loader::Command;
 use super::profile;
 use super::system::System;
 use crate::connections::server::ServerConnections;
-use crate::core::internal::Mail;
+use crate::core::internal::CommandQueue;
 use parking_lot::RwLock;
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -28,7 +28,7 @@ pub struct ServerServices {
     /// Events and services of the system account, once they have started.
     pub(crate) system: OnceLock<Arc<System>>,
     /// Orders for the account loader, in operator mode.
-    pub(crate) account_loader: OnceLock<Arc<Mail<Order>>>,
+    pub(crate) account_loader: OnceLock<Arc<CommandQueue<Command>>>,
     /// Set by the server layer, for reload requests in the system account.
     pub(crate) reload: OnceLock<Reload>,
 }
@@ -79,7 +79,7 @@ impl ServerServices {
     }
 
     /// Orders for the account loader, in operator mode.
-    pub fn account_loader(&self) -> Option<&Arc<Mail<Order>>> {
+    pub fn account_loader(&self) -> Option<&Arc<CommandQueue<Command>>> {
         self.account_loader.get()
     }
 

@@ -149,8 +149,8 @@ fn miss(c: &mut Criterion) {
         });
     };
     // Unoptimised builds only show that the bench runs.
-    let most = if cfg!(debug_assertions) { 1_000 } else { 1_000_000 };
-    for count in [most / 10, most] {
+    let max = if cfg!(debug_assertions) { 1_000 } else { 1_000_000 };
+    for count in [max / 10, max] {
         let list = scattered_list(count, scattered);
         scattered_bench("literal", count, &list, &published(count, scattered));
         let list = scattered_list(count, wild);

@@ -6,8 +6,6 @@
 //! The cache does not detect stale entries itself. The sublist stores results only while it holds the trie's lock,
 //! and updates or drops entries under the trie's write lock, before it publishes the change's generation. Lock
 //! order: a shard's lock may be taken under the trie's lock; no lock is taken under a shard's lock.
-//!
-//! Implements the cache rules and statistics of spec 01 §14.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};

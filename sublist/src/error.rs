@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Why a sublist refused a call. The texts are those of spec 01 §14.
+/// Why a sublist refused a call. The texts are the reference's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SublistError {
     /// The subject has an empty token or a `>` before the end, or a notification was requested for a wildcard

@@ -1,5 +1,5 @@
 //! The generic subject list: values kept under subjects with wildcards, and the queries that stores and consumers
-//! run on them (spec 01 §14, generic sublist; spec 06, subject tree rules).
+//! run on them (generic sublist).
 //!
 //! Unlike the subscription trie it has no queue groups, cache, statistics or notifications, and no lock of its own:
 //! a caller that shares a list must lock it.

@@ -8,7 +8,7 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
 /// The most custom inboxes whose literal subscriptions are counted.
-const MOST_CUSTOM: usize = 1_024;
+const MAX_CUSTOM: usize = 1_024;
 
 /// The inbox of a reply subject: everything but its last token, without the dot.
 #[inline]
@@ -20,7 +20,7 @@ pub fn inbox_of(subject: &[u8]) -> Option<&[u8]> {
 /// Which inboxes have literal subscriptions.
 ///
 /// The default inboxes of all client libraries begin with `_`, and are always known. Any other subject may be in a custom
-/// inbox, but there may be millions of those subjects. So past [`MOST_CUSTOM`] inboxes all of them count as having literal
+/// inbox, but there may be millions of those subjects. So past [`MAX_CUSTOM`] inboxes all of them count as having literal
 /// subscriptions, until none is left.
 #[derive(Debug, Default)]
 pub(crate) struct LiteralInboxes {
@@ -51,7 +51,7 @@ impl LiteralInboxes {
         }
         if !self.is_overfull() {
             self.custom.add(hash(inbox));
-            if self.custom.0.len() > MOST_CUSTOM {
+            if self.custom.0.len() > MAX_CUSTOM {
                 self.custom = Counts::default();
             }
         }
@@ -158,7 +158,7 @@ mod tests {
     fn custom_inboxes_are_known_until_too_many_have_literal_subscriptions() {
         let list = Sublist::with_cache();
         let is_uniform = |subject: &str| list.match_inbox(subject.as_bytes(), &mut Matches::new());
-        let all: Vec<_> = (0..=MOST_CUSTOM).map(|n| plain(&format!("c{n}.x"))).collect();
+        let all: Vec<_> = (0..=MAX_CUSTOM).map(|n| plain(&format!("c{n}.x"))).collect();
         for subscription in &all {
             assert!(is_uniform(&subscription.0));
             list.insert(subscription.clone()).expect("valid");

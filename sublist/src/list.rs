@@ -6,7 +6,7 @@
 //! unchanged. A change increments the generation only when no match can miss it, so a caller that reads the generation
 //! *before* matching never caches a stale result under the current generation.
 //!
-//! Implements spec 01 §14; the trie's own rules are in [`crate::trie`].
+//! The trie's own rules are in [`crate::trie`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -171,7 +171,7 @@ impl<S: Subscriber> Sublist<S> {
         let removed = self.remove_from_index(&mut index, hash, subscriber, literal)?;
         self.cache.invalidate(hash, subject, literal);
         self.generation.fetch_add(1, Ordering::Release);
-        index.tell_removed(subscriber, literal, removed);
+        index.notify_removed(subscriber, literal, removed);
         Ok(())
     }
 
@@ -195,7 +195,7 @@ impl<S: Subscriber> Sublist<S> {
                         let literal = shape == SubjectShape::Literal;
                         let hash = self.hash(subscriber.subject());
                         self.remove_from_index(&mut index, hash, subscriber, literal)
-                            .map(|removed| index.tell_removed(subscriber, literal, removed))
+                            .map(|removed| index.notify_removed(subscriber, literal, removed))
                     }
                 };
                 outcome = outcome.and(removed);
@@ -592,7 +592,7 @@ impl<S: Subscriber> Index<S> {
         self.trie.visit(hasher, subject, visit);
     }
 
-    fn tell_removed(&mut self, subscriber: &S, literal: bool, removed: Removed) {
+    fn notify_removed(&mut self, subscriber: &S, literal: bool, removed: Removed) {
         if literal && removed == Removed::Last {
             self.watches.changed(subscriber.subject(), subscriber.queue(), false);
         }

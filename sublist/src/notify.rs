@@ -1,5 +1,5 @@
 //! Notifications of interest in an exact subject, used by internal code that waits for a subscriber to appear or
-//! leave. Implements the interest notifications of spec 01 §14.
+//! leave.
 
 use std::collections::HashMap;
 use std::sync::Arc;

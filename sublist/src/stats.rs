@@ -1,4 +1,4 @@
-//! Statistics of sublists, as the monitoring endpoint `/subsz` shows them (spec 01 §14).
+//! Statistics of sublists, as the monitoring endpoint `/subsz` shows them.
 
 use serde::Serialize;
 

@@ -2,8 +2,7 @@
 //!
 //! A subject is bytes, not text: nothing on the wire makes it UTF-8. Tokens are separated by
 //! `.`; `*` and `>` are wildcards only when they are a whole token. Everything here is a pure
-//! function that neither allocates nor fails. Implements spec 01 §6 and the subject relations
-//! of spec 01 §14.
+//! function that neither allocates nor fails.
 
 /// The byte between two tokens.
 pub const TOKEN_SEPARATOR: u8 = b'.';
@@ -111,7 +110,7 @@ pub enum SubjectShape {
     Wildcard,
 }
 
-/// Checks a subject by the rules of a subscription (spec 01 §6.1): no empty token, and `>` as a token only at the
+/// Checks a subject by the rules of a subscription: no empty token, and `>` as a token only at the
 /// end. White space and control bytes are accepted, because the control line was already split on white space.
 /// `None` means invalid.
 pub fn subscription_shape(subject: &[u8]) -> Option<SubjectShape> {
@@ -177,8 +176,7 @@ fn is_subject_whitespace(b: u8) -> bool {
     matches!(b, b' ' | b'\t' | b'\n' | b'\r' | 0x0C)
 }
 
-/// Whether a published subject, whose tokens are all treated as literals, matches a filter that may hold wildcards
-/// (spec 01 §6.4). A subject with an empty token matches nothing.
+/// Whether a published subject, whose tokens are all treated as literals, matches a filter that may hold wildcards. A subject with an empty token matches nothing.
 pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
     let (mut rest, mut wanted) = (literal, filter);
     loop {

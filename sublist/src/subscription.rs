@@ -1,6 +1,4 @@
 //! The traits that a subscription implements for the sublist, and the result of a match.
-//!
-//! Implements the result layout and the weights of spec 01 §14 and spec 05 §4.2.
 
 use std::sync::Arc;
 
@@ -112,7 +110,7 @@ struct GroupIndex {
     positions: HashTable<(u64, usize)>,
 }
 
-/// The most slots that weights may add to one result, beyond one per member. Peers send the weights, so without a
+/// The maximum number of slots that weights may add to one result, beyond one per member. Peers send the weights, so without a
 /// bound one protocol line could demand gigabytes. Real weights count the members behind one link and stay far
 /// below this bound of two MiB of handles.
 pub const MAX_WEIGHT_SLOTS: usize = 1 << 18;

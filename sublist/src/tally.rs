@@ -4,7 +4,7 @@
 //! Subscriptions share an entry if their subject, queue group and leaf cluster are the same. A [`Tally`] has no
 //! lock and no thread; every connection to another server reads it with its own [`Reader`]. A reader that lags sees
 //! each changed entry once, in its current state, and never sees entries added and removed in between. The reader
-//! decides what its peer is sent (spec 05 §5.10, §7.3 and §8.8).
+//! decides what its peer is sent.
 
 use crate::subscription::Subscriber;
 use ahash::RandomState;
@@ -239,7 +239,7 @@ impl<S: Subscriber> Tally<S> {
         &mut self,
         reader: &Reader,
         max: usize,
-        mut tell: impl FnMut(Change<'_, S>) -> bool,
+        mut notify: impl FnMut(Change<'_, S>) -> bool,
     ) -> bool {
         let Some(state) = self.readers.get_mut(reader.0) else { return false };
         let mut ended = Vec::new();
@@ -251,7 +251,7 @@ impl<S: Subscriber> Tally<S> {
             if !known && !there {
                 continue;
             }
-            let knows = tell(Change { like: &entry.like, counts: entry.counts, known }) && there;
+            let knows = notify(Change { like: &entry.like, counts: entry.counts, known }) && there;
             if knows != known {
                 state.set(at, knows);
                 if knows {
@@ -422,7 +422,7 @@ mod tests {
             let mut weights = [0_u32; 4];
             let readers = [tally.add_reader(), tally.add_reader()];
             let mut peers = [HashMap::new(), HashMap::new()];
-            let mut tell = |tally: &mut Tally<Arc<Sub>>, n: usize, max: usize| {
+            let mut notify = |tally: &mut Tally<Arc<Sub>>, n: usize, max: usize| {
                 let peer = &mut peers[n];
                 let more = tally.read(&readers[n], max, |change| {
                     let subject = change.like.subject().to_vec();
@@ -443,7 +443,7 @@ mod tests {
                         tally.change(&sub, Part::Own, before, weight);
                     }
                     reader => {
-                        tell(&mut tally, reader - 4, at + 1);
+                        notify(&mut tally, reader - 4, at + 1);
                     }
                 }
                 tally.check_invariants();
@@ -453,8 +453,8 @@ mod tests {
                 .map(|at| (subjects[at].as_bytes().to_vec(), weights[at]))
                 .collect();
             for n in 0..2 {
-                while tell(&mut tally, n, 3).0 {}
-                prop_assert_eq!(&tell(&mut tally, n, 3).1, &there);
+                while notify(&mut tally, n, 3).0 {}
+                prop_assert_eq!(&notify(&mut tally, n, 3).1, &there);
             }
             tally.check_invariants();
         }

@@ -9,7 +9,6 @@
 //! it. So a subject with many of them, such as an acknowledgement subject, takes one node instead of one per token.
 //!
 //! A match visits the nodes that fit the published tokens, with an explicit stack, because peers control the depth.
-//! Implements the matching of spec 01 §6.4.
 
 use ahash::RandomState;
 use smallvec::SmallVec;

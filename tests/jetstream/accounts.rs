@@ -1,9 +1,9 @@
 //! JetStream of one account used from another, and by users with permissions.
 
-use crate::support::{Wire, wait_until};
 use crate::{api, client, create, request, start};
+use support::{Wire, wait_until};
 
-pub(super) fn user(server: &crate::support::Server, name: &str) -> Wire {
+pub(super) fn user(server: &support::Server, name: &str) -> Wire {
     client(server, &format!(r#""user":"{name}","pass":"pwd""#))
 }
 
@@ -119,7 +119,7 @@ fn removed_import_no_longer_fills_a_stream() {
             store.path().display()
         )
     };
-    let server = crate::support::Server::start(&config(
+    let server = support::Server::start(&config(
         ", exports: [ {stream: \"news.>\"} ]",
         ", imports: [ {stream: {subject: \"news.>\", account: account_a}} ]",
     ));
@@ -314,7 +314,7 @@ fn flow_control_of_sources_in_two_accounts_is_answered_to_each() {
     for name in ["A", "B"] {
         let mut owner = user(&server, &format!("usr{name}"));
         create(&mut owner, "TEST", &format!(r#","subjects":["{name}"]"#));
-        // More than may be on its way before the first answer.
+        // More than may be on its way before the first reply.
         for _ in 0..10 {
             request(&mut owner, name, &payload);
         }

@@ -1,7 +1,7 @@
 //! Dead letters and order per key (docs/extensions.md).
 
-use crate::support::{Wire, wait_until};
 use crate::{api, client, consumer, create, request, start};
+use support::{Wire, wait_until};
 
 /// Fetches what a consumer can deliver now: payloads and acknowledgement subjects.
 fn fetch(wire: &mut Wire, consumer: &str) -> Vec<(String, String)> {
@@ -125,8 +125,8 @@ fn invalid_settings_are_refused_by_name() {
     ] {
         let config = format!(r#"{{"ack_policy":"{policy}","metadata":{{"{key}":"{value}"}}}}"#);
         let body = format!(r#"{{"stream_name":"S","config":{config}}}"#);
-        let answer = api(&mut wire, "CONSUMER.CREATE.S.c", &body);
-        let error = answer["error"]["description"].as_str().unwrap_or_default();
-        assert!(error.starts_with(&format!("metadata {key} {problem}")), "{value}: {answer}");
+        let response = api(&mut wire, "CONSUMER.CREATE.S.c", &body);
+        let error = response["error"]["description"].as_str().unwrap_or_default();
+        assert!(error.starts_with(&format!("metadata {key} {problem}")), "{value}: {response}");
     }
 }

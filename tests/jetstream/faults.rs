@@ -1,8 +1,8 @@
 //! Disks that take no more.
 
-use crate::support::Server;
 use crate::{api, client, config, create, request, start};
 use std::net::TcpStream;
+use support::Server;
 
 #[test]
 fn a_stream_that_cannot_be_written_stops_alone_and_health_tells() {
@@ -25,21 +25,21 @@ fn a_stream_that_cannot_be_written_stops_alone_and_health_tells() {
         health["status"] == "unavailable"
             && health["error"].as_str().is_some_and(|text| text.contains("'$G > F'"))
     });
-    // Acknowledgements come in order, then the answer of the other stream.
+    // Acknowledgements come in order, then the reply of the other stream.
     wire.send("PUB M inbox 1\r\nx\r\n");
     loop {
-        let (_, answer) = wire.message();
-        let answer: serde_json::Value = serde_json::from_slice(&answer).expect("JSON");
-        if answer["error"]["err_code"] == 10077 {
+        let (_, response) = wire.message();
+        let response: serde_json::Value = serde_json::from_slice(&response).expect("JSON");
+        if response["error"]["err_code"] == 10077 {
             refused += 1;
             continue;
         }
-        if answer["stream"] == "M" {
-            assert_eq!(answer["seq"], 1, "the server goes on");
+        if response["stream"] == "M" {
+            assert_eq!(response["seq"], 1, "the server goes on");
             break;
         }
         stored += 1;
-        assert_eq!(answer["seq"], stored, "{answer}");
+        assert_eq!(response["seq"], stored, "{response}");
     }
     assert!(stored < 64, "not everything fits");
     assert_eq!(stored + refused, 64, "everybody is answered");
@@ -65,8 +65,8 @@ fn connections_leave_descriptors_to_streams() {
     let idle: Vec<TcpStream> = (0..150).map(connect).collect();
     server.wait_for_log("Temporary Client Accept Error");
     for _ in 0..40 {
-        let answer = request(&mut wire, "F", &"x".repeat(10_000));
-        assert!(!answer.contains("error"), "{answer}");
+        let response = request(&mut wire, "F", &"x".repeat(10_000));
+        assert!(!response.contains("error"), "{response}");
     }
     assert_eq!(server.monitor("/healthz")["status"], "ok");
     drop(idle);

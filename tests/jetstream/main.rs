@@ -1,25 +1,21 @@
 //! JetStream of the real binary, over sockets.
 
-#[allow(dead_code)] // The tests of TLS use the rest.
-#[path = "../tls/certificates.rs"]
-mod certificates;
-#[path = "../support/mod.rs"]
-mod support;
-
 use std::path::Path;
 use support::{Server, Wire};
 
 mod accounts;
-mod configuring;
-mod consuming;
+mod configuration;
+mod consumers;
 mod durability;
 mod extensions;
 mod faults;
-mod importing;
-mod killing;
+mod imports;
+mod kills;
 mod migration;
 mod monitoring;
-mod reloading;
+mod mqtt;
+mod reload;
+mod round_trips;
 mod shards;
 mod streams;
 mod traces;
@@ -37,7 +33,7 @@ fn config(store: &Path, jetstream: &str, rest: &str) -> String {
     )
 }
 
-/// A client that gets answers on `inbox`.
+/// A client that gets replies on `inbox`.
 fn client(server: &Server, options: &str) -> Wire {
     let comma = if options.is_empty() { "" } else { "," };
     let mut wire =
@@ -47,17 +43,17 @@ fn client(server: &Server, options: &str) -> Wire {
     wire
 }
 
-/// Publishes with a reply subject; the answer's header block and payload.
+/// Publishes with a reply subject; the reply's header block and payload.
 fn request(wire: &mut Wire, subject: &str, body: &str) -> String {
     wire.send(format!("PUB {subject} inbox {}\r\n{body}\r\n", body.len()));
-    let (_, answer) = wire.message();
-    String::from_utf8_lossy(&answer).into_owned()
+    let (_, response) = wire.message();
+    String::from_utf8_lossy(&response).into_owned()
 }
 
-/// A request to the API; its answer.
+/// A request to the API; its reply.
 fn api(wire: &mut Wire, call: &str, body: &str) -> serde_json::Value {
-    let answer = request(wire, &format!("$JS.API.{call}"), body);
-    serde_json::from_str(&answer).unwrap_or_else(|e| panic!("{e}: {answer}"))
+    let response = request(wire, &format!("$JS.API.{call}"), body);
+    serde_json::from_str(&response).unwrap_or_else(|e| panic!("{e}: {response}"))
 }
 
 fn create(wire: &mut Wire, name: &str, rest: &str) {

@@ -1,9 +1,9 @@
 //! `--migrate`: the check before a change of servers.
 
-use crate::certificates::Authority;
-use crate::support::Server;
 use crate::{client, config, consumer, create, start};
 use std::fs;
+use support::Server;
+use support::certificates::Authority;
 
 /// The status and the lines of the check.
 fn checked(config: &str) -> (Option<i32>, Vec<String>) {

@@ -1,7 +1,7 @@
 //! JetStream in the monitoring documents.
 
-use crate::support::wait_until;
 use crate::{client, consumer, create, request, start};
+use support::wait_until;
 
 #[test]
 fn monitoring_shows_streams_and_what_they_hold() {

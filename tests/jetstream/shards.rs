@@ -45,8 +45,8 @@ fn of_streams_that_are_created_together_on_one_subject_one_succeeds() {
         publication(&format!("$JS.API.STREAM.CREATE.{name}"), &config)
     };
     wire.send(names().iter().map(create).collect::<String>());
-    let answers = (0..STREAMS).map(|_| serde_json::from_slice(&wire.message().1).unwrap());
-    let refused = answers.filter(|answer: &Value| answer["error"]["err_code"] == 10065);
+    let responses = (0..STREAMS).map(|_| serde_json::from_slice(&wire.message().1).unwrap());
+    let refused = responses.filter(|response: &Value| response["error"]["err_code"] == 10065);
     assert_eq!(refused.count(), STREAMS - 1);
     assert_eq!(api(&mut wire, "STREAM.NAMES", "")["total"], 1);
 }
@@ -79,7 +79,7 @@ fn lists_and_monitoring_show_all_shards_also_after_their_number_has_changed() {
     }
 }
 
-/// An answer goes to whatever reply subject the client names. One shard's answer must not be another one's request:
+/// A reply goes to whatever reply subject the client names. One shard's reply must not be another one's request:
 /// the client may have no permission to send that.
 #[test]
 fn an_answer_of_the_api_is_no_request_to_another_shard() {
@@ -135,8 +135,9 @@ fn an_account_limit_holds_for_publishes_on_all_shards_and_does_not_flood_the_log
     }
     let round: String = names().iter().map(|name| publication(name, &"x".repeat(981))).collect();
     wire.send(round.repeat(20));
-    let answers = (0..20 * STREAMS).map(|_| serde_json::from_slice(&wire.message().1).unwrap());
-    let refused = answers.filter(|answer: &Value| answer["error"]["err_code"] == 10002).count();
+    let responses = (0..20 * STREAMS).map(|_| serde_json::from_slice(&wire.message().1).unwrap());
+    let refused =
+        responses.filter(|response: &Value| response["error"]["err_code"] == 10002).count();
     // A message takes 1,000 bytes, and shards that store at the same moment can pass the limit by one each.
     assert!((10..15).contains(&(20 * STREAMS - refused)), "{refused} were refused");
     let warnings =

@@ -29,7 +29,7 @@ fn publishes_are_acknowledged_and_messages_can_be_got() {
 
 #[test]
 fn without_jetstream_its_api_finds_no_responder() {
-    let server = crate::support::Server::start("");
+    let server = support::Server::start("");
     let mut wire = client(&server, "");
     let none = request(&mut wire, "$JS.API.INFO", "");
     assert!(none.starts_with("NATS/1.0 503"), "{none}");
@@ -80,7 +80,7 @@ fn a_mirror_follows_its_origin() {
         request(&mut wire, "O", &n.to_string());
     }
     create(&mut wire, "M", r#","mirror":{"name":"O"}"#);
-    crate::support::wait_until("the mirror has everything", || {
+    support::wait_until("the mirror has everything", || {
         let info = api(&mut wire, "STREAM.INFO.M", "");
         (info["state"]["messages"] == 10).then_some(())
     });

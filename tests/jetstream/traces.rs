@@ -1,8 +1,8 @@
-//! Messages that ask to be traced, and come to streams (spec 04 §10.7).
+//! Messages that ask to be traced, and come to streams.
 
-use crate::support::{Server, Wire};
 use crate::{api, client, consumer, create, start};
 use serde_json::{Value, json};
+use support::{Server, Wire};
 
 /// A connection that gets the traces sent to `trace.to`.
 fn tracer(server: &Server) -> Wire {
@@ -184,10 +184,10 @@ fn a_trace_is_whole_when_the_message_comes_from_another_account() {
     let user = |name: &str| format!("\"user\":\"{name}\",\"pass\":\"x\"");
     let mut owner = client(&server, &user("a"));
     create(&mut owner, "T", r#","subjects":["foo"]"#);
-    let mut asker = client(&server, &user("b"));
-    asker.send("SUB trace.to 9\r\n");
-    asker.expect_nothing();
-    let told = trace(&mut asker, "ask", false, "", "hello");
+    let mut requester = client(&server, &user("b"));
+    requester.send("SUB trace.to 9\r\n");
+    requester.expect_nothing();
+    let told = trace(&mut requester, "ask", false, "", "hello");
     let events = told["events"].as_array().expect("events");
     let last = events.last().expect("an event");
     assert_eq!(
@@ -208,25 +208,25 @@ fn requests_to_the_api_that_are_only_traced_change_nothing() {
     let subject = "$JS.API.STREAM.CREATE.T";
     for only in [true, false] {
         let body = r#"{"name":"T","subjects":["foo"]}"#;
-        let (only_line, mut trace, mut answer) =
+        let (only_line, mut trace, mut response) =
             (if only { "Nats-Trace-Only: true\r\n" } else { "" }, None, None);
         let header = format!("NATS/1.0\r\nNats-Trace-Dest: trace.to\r\n{only_line}\r\n");
         let (len, size) = (header.len(), header.len() + body.len());
         tracing.send(format!("HPUB {subject} answers {len} {size}\r\n{header}{body}\r\n"));
-        while trace.is_none() || answer.is_none() {
+        while trace.is_none() || response.is_none() {
             let (line, payload) = tracing.message();
             if line.contains(" trace.to ") {
                 trace = serde_json::from_slice::<Value>(&payload).ok();
             } else {
-                answer = Some(String::from_utf8_lossy(&payload).into_owned());
+                response = Some(String::from_utf8_lossy(&payload).into_owned());
             }
         }
-        let (trace, answer) = (trace.expect("a trace"), answer.expect("an answer"));
+        let (trace, response) = (trace.expect("a trace"), response.expect("an answer"));
         let crossed = &trace["events"][1];
         assert_eq!((&crossed["type"], &crossed["acc"]), (&json!("si"), &json!("$SYS")), "{trace}");
         assert_eq!((&crossed["from"], &crossed["to"]), (&json!(subject), &json!(subject)));
         assert_eq!(trace["events"].as_array().map(Vec::len), Some(2));
-        assert_eq!(answer.starts_with("NATS/1.0 503"), only, "{answer}");
+        assert_eq!(response.starts_with("NATS/1.0 503"), only, "{response}");
         let names = api(&mut wire, "STREAM.NAMES", "");
         assert_eq!(names["total"], u32::from(!only));
     }

@@ -1,7 +1,7 @@
 //! Snapshots and restores.
 
-use crate::support::{Server, Wire, wait_until};
 use crate::{api, client, consumer, create, request, start};
+use support::{Server, Wire, wait_until};
 
 /// Takes a snapshot of a stream, acknowledging every chunk; the archive.
 fn snapshot(server: &Server, stream: &str, rest: &str) -> Vec<u8> {
@@ -10,8 +10,8 @@ fn snapshot(server: &Server, stream: &str, rest: &str) -> Vec<u8> {
     backup.send("SUB backup 1\r\n");
     backup.expect_nothing();
     let body = format!(r#"{{"deliver_subject":"backup"{rest}}}"#);
-    let answer = api(&mut wire, &format!("STREAM.SNAPSHOT.{stream}"), &body);
-    assert!(answer["config"]["name"] == stream && answer["state"].is_object(), "{answer}");
+    let response = api(&mut wire, &format!("STREAM.SNAPSHOT.{stream}"), &body);
+    assert!(response["config"]["name"] == stream && response["state"].is_object(), "{response}");
     let mut archive = Vec::new();
     loop {
         let (line, payload) = backup.message();
@@ -33,14 +33,14 @@ fn snapshot(server: &Server, stream: &str, rest: &str) -> Vec<u8> {
 
 fn restore(wire: &mut Wire, stream: &str, archive: &[u8]) -> serde_json::Value {
     let body = format!(r#"{{"config":{{"name":"{stream}"}}}}"#);
-    let answer = api(wire, &format!("STREAM.RESTORE.{stream}"), &body);
-    let to = answer["deliver_subject"].as_str().expect("a subject").to_owned();
+    let response = api(wire, &format!("STREAM.RESTORE.{stream}"), &body);
+    let to = response["deliver_subject"].as_str().expect("a subject").to_owned();
     for chunk in archive.chunks(100_000) {
         wire.send(format!("PUB {to} inbox {}\r\n", chunk.len()));
         wire.send(chunk);
         wire.send("\r\n");
-        let (_, answer) = wire.message();
-        assert!(answer.is_empty(), "{}", String::from_utf8_lossy(&answer));
+        let (_, response) = wire.message();
+        assert!(response.is_empty(), "{}", String::from_utf8_lossy(&response));
     }
     serde_json::from_str(&request(wire, &to, "")).expect("JSON")
 }
@@ -98,7 +98,7 @@ fn a_source_does_not_copy_a_restored_origin_again() {
     fill(&mut wire, 5);
     assert_eq!(copied_up_to(&mut wire, 5), 5);
     let archive = snapshot(&server, "S", "");
-    // The old connection has also received the answer to the snapshot request.
+    // The old connection has also received the reply to the snapshot request.
     let mut wire = client(&server, "");
     assert_eq!(api(&mut wire, "STREAM.DELETE.S", "")["success"], true);
     assert_eq!(restore(&mut wire, "S", &archive)["state"]["messages"], 5);
@@ -120,8 +120,8 @@ fn a_receiver_that_leaves_ends_its_snapshot() {
     let mut backup = server.client("\"headers\":true");
     backup.send("SUB backup 1\r\n");
     backup.expect_nothing();
-    let asked = r#"{"deliver_subject":"backup","chunk_size":1024,"window_size":1024}"#;
-    api(&mut wire, "STREAM.SNAPSHOT.S", asked);
+    let requested = r#"{"deliver_subject":"backup","chunk_size":1024,"window_size":1024}"#;
+    api(&mut wire, "STREAM.SNAPSHOT.S", requested);
     let (_, chunk) = backup.message();
     assert_eq!(chunk.len(), 1024, "the only one without an acknowledgement");
     drop(backup);
@@ -149,7 +149,7 @@ fn a_large_stream_knows_its_message_ids_after_a_restore_and_a_restart() {
         wire.message();
     }
     let archive = snapshot(&server, "S", "");
-    // The first connection has also got the answer to the snapshot request.
+    // The first connection has also got the reply to the snapshot request.
     let mut wire = client(&server, "");
     api(&mut wire, "STREAM.DELETE.S", "");
     assert_eq!(restore(&mut wire, "S", &archive)["state"]["messages"], 1_200);

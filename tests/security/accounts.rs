@@ -1,7 +1,7 @@
-//! Accounts: isolation, limits, the system account (spec 03 §2.3, §13 and §14).
+//! Accounts: isolation, limits, the system account.
 
-use crate::support::{Server, wait_until};
 use crate::{accepted, login, refused};
+use support::{Server, wait_until};
 
 const TWO: &str = "accounts { A { users = [ {user: a, password: p} ] }, \
                    B { users = [ {user: b, password: p} ] } }";

@@ -1,9 +1,9 @@
-//! Users, nkeys, passwords and tokens (spec 03 §2 to §4, spec 01 §2.9 and §4).
+//! Users, nkeys, passwords and tokens.
 
-use crate::support::{Server, Wire};
 use crate::{accepted, connect_line, login, refused};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
+use support::{Server, Wire};
 
 /// Of `sesame`.
 fn hash() -> String {

@@ -1,8 +1,5 @@
-//! The authorization callout (spec 03 §26).
+//! The authorization callout.
 
-use crate::certificates::Authority;
-use crate::support::{Server, Wire};
-use crate::wire::{Secure, Setup};
 use crate::{accepted, connect_line, login};
 use data_encoding::BASE64URL_NOPAD;
 use eventloop::rustls::pki_types::CertificateDer;
@@ -12,6 +9,9 @@ use nats_server::base::jwt::{
 };
 use nkeys::{KeyPair, XKey};
 use std::time::{SystemTime, UNIX_EPOCH};
+use support::certificates::Authority;
+use support::tls_wire::{Secure, Setup};
+use support::{Server, Wire};
 
 fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after the epoch");
@@ -25,8 +25,8 @@ struct Service {
     xkey: Option<XKey>,
 }
 
-/// A request that waits for its answer.
-struct Asked {
+/// A request that waits for its reply.
+struct CalloutRequest {
     reply: String,
     request: AuthorizationRequest,
     /// The same as it came.
@@ -44,7 +44,7 @@ impl Service {
         Service { wire, issuer, xkey: None }
     }
 
-    fn next(&mut self) -> Asked {
+    fn next(&mut self) -> CalloutRequest {
         let (line, mut payload) = self.wire.message();
         let fields: Vec<&str> = line.split(' ').collect();
         let mut server_xkey = None;
@@ -61,50 +61,51 @@ impl Service {
         }
         let token = String::from_utf8(payload).expect("text");
         let request = decode_authorization_request(&token).expect("a request");
-        Asked { reply: fields[3].to_owned(), request, token, server_xkey }
+        CalloutRequest { reply: fields[3].to_owned(), request, token, server_xkey }
     }
 
-    fn response(&self, asked: &Asked) -> AuthorizationResponse {
+    fn response(&self, requested: &CalloutRequest) -> AuthorizationResponse {
         AuthorizationResponse {
             base: Base {
-                subject: asked.request.user_nkey.clone(),
-                audience: asked.request.server_id.id.clone(),
+                subject: requested.request.user_nkey.clone(),
+                audience: requested.request.server_id.id.clone(),
                 ..Base::default()
             },
             ..AuthorizationResponse::default()
         }
     }
 
-    fn send(&mut self, asked: &Asked, body: &[u8]) {
-        self.wire.send(format!("PUB {} {}\r\n", asked.reply, body.len()));
+    fn send(&mut self, requested: &CalloutRequest, body: &[u8]) {
+        self.wire.send(format!("PUB {} {}\r\n", requested.reply, body.len()));
         self.wire.send(body);
         self.wire.send("\r\n");
     }
 
-    fn answer(&mut self, asked: &Asked, response: &AuthorizationResponse) {
+    fn respond(&mut self, requested: &CalloutRequest, response: &AuthorizationResponse) {
         let token = response.encode(&self.issuer, now()).expect("claims");
-        let body = match (&self.xkey, &asked.server_xkey) {
+        let body = match (&self.xkey, &requested.server_xkey) {
             (Some(own), Some(server)) => {
                 let server = XKey::from_public_key(server).expect("a key");
                 own.seal(token.as_bytes(), &server).expect("seals")
             }
             _ => token.into_bytes(),
         };
-        self.send(asked, &body);
+        self.send(requested, &body);
     }
 
     /// Lets a user in.
-    fn grant(&mut self, asked: &Asked, edit: impl FnOnce(&mut UserClaims)) {
-        let mut claims = UserClaims::new(&asked.request.user_nkey);
+    fn grant(&mut self, requested: &CalloutRequest, edit: impl FnOnce(&mut UserClaims)) {
+        let mut claims = UserClaims::new(&requested.request.user_nkey);
         edit(&mut claims);
         let jwt = claims.encode(&self.issuer, now()).expect("claims");
-        let response = AuthorizationResponse { jwt, ..self.response(asked) };
-        self.answer(asked, &response);
+        let response = AuthorizationResponse { jwt, ..self.response(requested) };
+        self.respond(requested, &response);
     }
 
-    fn refuse(&mut self, asked: &Asked, error: &str) {
-        let response = AuthorizationResponse { error: error.to_owned(), ..self.response(asked) };
-        self.answer(asked, &response);
+    fn refuse(&mut self, requested: &CalloutRequest, error: &str) {
+        let response =
+            AuthorizationResponse { error: error.to_owned(), ..self.response(requested) };
+        self.respond(requested, &response);
     }
 }
 
@@ -144,11 +145,11 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
     let setup = Setup::new(&authority).with_certificate(&authority.client("example.com"));
     let address = server.address();
     let client = std::thread::spawn(move || Secure::try_client(address, &setup, ""));
-    let asked = service.next();
-    let request = &asked.request;
+    let requested = service.next();
+    let request = &requested.request;
     assert_eq!(request.server_id.name, "T");
     assert_eq!(request.client_info.host, "127.0.0.1");
-    let claims = asked.token.split('.').nth(1).expect("claims");
+    let claims = requested.token.split('.').nth(1).expect("claims");
     let claims = BASE64URL_NOPAD.decode(claims.as_bytes()).expect("base64");
     let claims: serde_json::Value = serde_json::from_slice(&claims).expect("JSON");
     let tls = &claims["nats"]["client_tls"];
@@ -164,7 +165,7 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
         .collect();
     assert_eq!(ders.len(), 2);
     assert_eq!(ders[1], authority.der());
-    service.grant(&asked, |claims| {
+    service.grant(&requested, |claims| {
         claims.base.name = "dlc".to_owned();
         claims.base.audience = "FOO".to_owned();
     });
@@ -175,9 +176,9 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
         line = client.line();
     }
     assert!(line.starts_with("MSG inbox 1 "), "{line}");
-    let answer: serde_json::Value = serde_json::from_str(&client.line()).expect("JSON");
+    let response: serde_json::Value = serde_json::from_str(&client.line()).expect("JSON");
     assert_eq!(
-        (&answer["data"]["user"], &answer["data"]["account"]),
+        (&response["data"]["user"], &response["data"]["account"]),
         (&"dlc".into(), &"FOO".into())
     );
 }
@@ -199,18 +200,18 @@ fn the_service_decides_about_leafnodes_and_their_accounts() {
     let mut service = Service::new(&server, issuer, AUTH);
     let connect = || {
         let mut leaf = Wire::open(leafnode_port(&server));
-        leaf.answer_pings();
+        leaf.reply_to_pings();
         leaf.send("CONNECT {\"user\":\"edge\",\"pass\":\"x\"}\r\n");
         leaf
     };
     let mut refused = connect();
-    let asked = service.next();
-    assert_eq!(asked.request.client_info.kind, "Leafnode");
-    service.refuse(&asked, "no");
+    let requested = service.next();
+    assert_eq!(requested.request.client_info.kind, "Leafnode");
+    service.refuse(&requested, "no");
     while !refused.line().contains("Authorization Violation") {}
     let _granted = connect();
-    let asked = service.next();
-    service.grant(&asked, |claims| claims.base.audience = "APP".to_owned());
+    let requested = service.next();
+    service.grant(&requested, |claims| claims.base.audience = "APP".to_owned());
     server.wait_for_monitor("/leafz", |leafz| leafz["leafs"][0]["account"] == "APP");
 }
 
@@ -221,8 +222,8 @@ fn the_service_decides_about_users_the_server_does_not_know() {
     let mut service = Service::new(&server, issuer, AUTH);
     let mut user =
         login(&server, r#""user":"joe","pass":"secret","name":"app","lang":"x","protocol":1"#);
-    let asked = service.next();
-    let request = &asked.request;
+    let requested = service.next();
+    let request = &requested.request;
     assert_eq!(request.base.audience, "nats-authorization-request");
     assert_eq!(request.base.subject, service.issuer.public_key());
     assert_eq!(request.base.issuer, request.server_id.id);
@@ -230,7 +231,7 @@ fn the_service_decides_about_users_the_server_does_not_know() {
     assert_eq!(request.server_id.tags, ["foo", "bar"]);
     assert_eq!(request.server_id.cluster, "HUB");
     assert_eq!(request.server_id.version, user.info["version"].as_str().expect("a version"));
-    assert!(request.server_id.xkey.is_empty() && asked.server_xkey.is_none());
+    assert!(request.server_id.xkey.is_empty() && requested.server_xkey.is_none());
     assert_eq!(request.client_info.user, "joe");
     assert_eq!(request.client_info.host, "127.0.0.1");
     assert_eq!(
@@ -239,8 +240,8 @@ fn the_service_decides_about_users_the_server_does_not_know() {
     );
     let options = &request.connect_opts;
     assert_eq!((options.user.as_str(), options.pass.as_str()), ("joe", "secret"));
-    assert!(asked.reply.starts_with("$SYS._INBOX."), "{}", asked.reply);
-    service.grant(&asked, |claims| {
+    assert!(requested.reply.starts_with("$SYS._INBOX."), "{}", requested.reply);
+    service.grant(&requested, |claims| {
         claims.base.audience = "APP".to_owned();
         claims.base.name = "joseph".to_owned();
         claims.user.permissions.publish.deny = Some(vec!["no".to_owned()]);
@@ -262,14 +263,14 @@ fn refusals_and_answers_that_make_no_sense_end_the_connection() {
     events.send("SUB $SYS.ACCOUNT.CLIENT.AUTH.ERR 1\r\n");
     events.expect_nothing();
     let mut user = login(&server, r#""user":"joe""#);
-    let asked = service.next();
-    service.refuse(&asked, "not you");
+    let requested = service.next();
+    service.refuse(&requested, "not you");
     refused_by(&mut user);
     let event: serde_json::Value = serde_json::from_slice(&events.message().1).expect("JSON");
     assert_eq!(event["reason"], "Auth callout service returned an error: not you");
     let mut user = login(&server, r#""user":"joe""#);
-    let asked = service.next();
-    service.grant(&asked, |claims| {
+    let requested = service.next();
+    service.grant(&requested, |claims| {
         claims.base.audience = "APP".to_owned();
         claims.user.proxy_required = true;
     });
@@ -278,19 +279,19 @@ fn refusals_and_answers_that_make_no_sense_end_the_connection() {
     assert_eq!(event["reason"], "Proxy connection required");
     server.wait_for_log("Auth callout service returned an error: not you");
     let mut user = login(&server, r#""auth_token":"t""#);
-    let asked = service.next();
-    assert_eq!(asked.request.client_info.user, "[REDACTED]");
-    assert_eq!(asked.request.connect_opts.auth_token, "t");
-    service.send(&asked, b"");
+    let requested = service.next();
+    assert_eq!(requested.request.client_info.user, "[REDACTED]");
+    assert_eq!(requested.request.connect_opts.auth_token, "t");
+    service.send(&requested, b"");
     refused_by(&mut user);
     server.wait_for_log("Auth callout violation: \"no reason supplied\" on account \"AUTH\"");
     let mut user = login(&server, "");
-    let asked = service.next();
-    service.send(&asked, b"nonsense");
+    let requested = service.next();
+    service.send(&requested, b"nonsense");
     refused_by(&mut user);
     let mut user = login(&server, "");
-    let asked = service.next();
-    service.grant(&asked, |claims| claims.base.audience = "NOWHERE".to_owned());
+    let requested = service.next();
+    service.grant(&requested, |claims| claims.base.audience = "NOWHERE".to_owned());
     refused_by(&mut user);
     server.wait_for_log(
         "No valid account \"NOWHERE\" for auth callout response on account \"AUTH\": account missing",
@@ -305,13 +306,13 @@ fn a_wrong_password_is_the_services_business_unless_it_is_its_own_users() {
     crate::refused(&server, r#""user":"auth","pass":"wrong""#);
     let mut service = Service::new(&server, issuer, AUTH);
     let mut user = login(&server, r#""user":"app","pass":"wrong""#);
-    let asked = service.next();
-    service.grant(&asked, |claims| claims.base.audience = "OTHER".to_owned());
+    let requested = service.next();
+    service.grant(&requested, |claims| claims.base.audience = "OTHER".to_owned());
     user.until_pong();
     // And so is a right one.
     let mut user = login(&server, r#""user":"app","pass":"pw""#);
-    let asked = service.next();
-    service.refuse(&asked, "no");
+    let requested = service.next();
+    service.refuse(&requested, "no");
     refused_by(&mut user);
     // It is shown with the account that the server would have let it into.
     let closed = server.wait_for_monitor("/connz?state=closed&auth=true", |document| {
@@ -328,8 +329,8 @@ fn accounts_that_are_not_the_services_decide_for_themselves() {
     accepted(&server, r#""user":"app","pass":"pw""#);
     service.wire.expect_nothing();
     let mut user = login(&server, r#""user":"app","pass":"wrong""#);
-    let asked = service.next();
-    service.refuse(&asked, "no");
+    let requested = service.next();
+    service.refuse(&requested, "no");
     refused_by(&mut user);
 }
 
@@ -342,8 +343,8 @@ fn nobody_but_the_server_asks_the_service() {
     let violation = "-ERR 'Permissions Violation for Publish to \"$SYS.REQ.USER.AUTH\"'";
     assert_eq!(service.wire.sync(), [violation]);
     let mut user = login(&server, "");
-    let asked = service.next();
-    service.grant(&asked, |claims| claims.base.audience = "AUTH".to_owned());
+    let requested = service.next();
+    service.grant(&requested, |claims| claims.base.audience = "AUTH".to_owned());
     user.until_pong();
     user.send("PUB $SYS.REQ.USER.AUTH 0\r\n\r\n");
     assert_eq!(user.sync(), [violation]);
@@ -361,10 +362,10 @@ fn a_service_that_does_not_answer_in_time_lets_nobody_in() {
     events.send("SUB $SYS.ACCOUNT.CLIENT.AUTH.ERR 1\r\n");
     events.expect_nothing();
     let mut user = login(&server, r#""user":"joe""#);
-    let asked = service.next();
+    let requested = service.next();
     refused_by(&mut user);
-    // An answer that comes too late is nobody's.
-    service.grant(&asked, |claims| claims.base.audience = "APP".to_owned());
+    // A reply that comes too late is nobody's.
+    service.grant(&requested, |claims| claims.base.audience = "APP".to_owned());
     service.wire.expect_nothing();
     let (_, body) = events.message();
     let event: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
@@ -379,17 +380,17 @@ fn requests_and_answers_are_sealed_where_a_key_is_configured() {
     let mut service = Service::new(&server, issuer, AUTH);
     service.xkey = Some(xkey);
     let mut user = login(&server, r#""user":"joe""#);
-    let asked = service.next();
-    assert_eq!(asked.server_xkey.as_deref(), user.info["xkey"].as_str());
-    assert_eq!(asked.request.server_id.xkey, user.info["xkey"].as_str().expect("a key"));
-    service.grant(&asked, |claims| claims.base.audience = "APP".to_owned());
+    let requested = service.next();
+    assert_eq!(requested.server_xkey.as_deref(), user.info["xkey"].as_str());
+    assert_eq!(requested.request.server_id.xkey, user.info["xkey"].as_str().expect("a key"));
+    service.grant(&requested, |claims| claims.base.audience = "APP".to_owned());
     assert_eq!(user.until_pong(), Vec::<String>::new());
     let shown = server.monitor("/connz?auth=true&acc=APP")["connections"][0].clone();
     assert_eq!(shown["issuer_key"], "APP");
     // What is sealed for somebody else is not opened; what is not sealed is taken.
     let mut user = login(&server, "");
-    let asked = service.next();
-    service.send(&asked, &[b'x'; 100]);
+    let requested = service.next();
+    service.send(&requested, &[b'x'; 100]);
     refused_by(&mut user);
     let line = server.wait_for_log("Error decrypting auth callout response on account \"AUTH\"");
     assert!(line.contains("nkeys: encrypted input wrong version"), "{line}");
@@ -406,10 +407,10 @@ fn the_time_the_service_gives_a_user_ends() {
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
     let mut user = server.connect();
-    user.answer_pings();
+    user.reply_to_pings();
     user.send(connect_line(""));
-    let asked = service.next();
-    service.grant(&asked, |claims| {
+    let requested = service.next();
+    service.grant(&requested, |claims| {
         claims.base.audience = "APP".to_owned();
         claims.base.expires = now() + 2;
     });
@@ -425,8 +426,8 @@ fn commands_behind_connect_wait_for_the_answer() {
     let mut service = Service::new(&server, issuer, AUTH);
     let mut user = server.connect();
     user.send(format!("{}SUB a 1\r\nPUB a 2\r\nhi\r\nPING\r\n", connect_line("")));
-    let asked = service.next();
-    service.grant(&asked, |claims| claims.base.audience = "APP".to_owned());
+    let requested = service.next();
+    service.grant(&requested, |claims| claims.base.audience = "APP".to_owned());
     assert_eq!(user.until_pong(), Vec::<String>::new());
     assert_eq!(user.until_pong(), ["MSG a 1 2", "hi"]);
 }
@@ -444,17 +445,17 @@ fn a_connection_that_need_not_authenticate_is_delegated_before_its_first_command
     let mut service = Service::new(&server, issuer, AUTH);
     let mut user = server.connect();
     user.send("PING\r\n");
-    let asked = service.next();
-    service.send(&asked, b"");
+    let requested = service.next();
+    service.send(&requested, b"");
     refused_by(&mut user);
     let mut user = server.connect();
     user.send("PING\r\n");
-    let asked = service.next();
-    service.grant(&asked, |claims| {
+    let requested = service.next();
+    service.grant(&requested, |claims| {
         claims.base.audience = "APP".to_owned();
         claims.base.expires = now() + 2;
     });
-    user.answer_pings();
+    user.reply_to_pings();
     user.until_pong();
     user.expect_error("User Authentication Expired");
     user.expect_close();
@@ -481,7 +482,7 @@ mod with_operators {
 
     fn login_with(server: &Server, token: &Token, more: &str) -> Wire {
         let mut wire = server.connect();
-        wire.answer_pings();
+        wire.reply_to_pings();
         let nonce = wire.info["nonce"].as_str().expect("a nonce").to_owned();
         let signature = BASE64URL_NOPAD.encode(&token.key.sign(nonce.as_bytes()).expect("signs"));
         let jwt = &token.jwt;
@@ -534,12 +535,12 @@ mod with_operators {
     }
 
     /// Grants with a token that the target account signs.
-    fn grant(world: &mut World, asked: &Asked) {
-        let mut claims = UserClaims::new(&asked.request.user_nkey);
+    fn grant(world: &mut World, requested: &CalloutRequest) {
+        let mut claims = UserClaims::new(&requested.request.user_nkey);
         claims.base.name = "joe".to_owned();
         let jwt = claims.encode(&world.app, now()).expect("claims");
-        let response = AuthorizationResponse { jwt, ..world.service.response(asked) };
-        world.service.answer(asked, &response);
+        let response = AuthorizationResponse { jwt, ..world.service.response(requested) };
+        world.service.respond(requested, &response);
     }
 
     #[test]
@@ -547,7 +548,7 @@ mod with_operators {
         let mut world = world(true);
         for is_signed in [true, false] {
             let mut leaf = Wire::open(leafnode_port(&world.server));
-            leaf.answer_pings();
+            leaf.reply_to_pings();
             let nonce = leaf.info["nonce"].as_str().filter(|_| is_signed).unwrap_or("another");
             let signature =
                 BASE64URL_NOPAD.encode(&world.sentinel.key.sign(nonce.as_bytes()).expect("signs"));
@@ -557,10 +558,10 @@ mod with_operators {
                 while !leaf.line().contains("Authorization Violation") {}
                 return;
             }
-            let asked = world.service.next();
-            assert_eq!(asked.request.client_info.kind, "Leafnode");
-            assert_eq!(asked.request.connect_opts.auth_token, "t");
-            grant(&mut world, &asked);
+            let requested = world.service.next();
+            assert_eq!(requested.request.client_info.kind, "Leafnode");
+            assert_eq!(requested.request.connect_opts.auth_token, "t");
+            grant(&mut world, &requested);
             let account = world.app.public_key();
             while !leaf.line().contains(&account) {}
         }
@@ -570,12 +571,12 @@ mod with_operators {
     fn the_account_of_the_token_names_the_service() {
         let mut world = world(true);
         let mut user = login_with(&world.server, &world.sentinel, r#","protocol":1,"user":"joe""#);
-        let asked = world.service.next();
-        assert_eq!(asked.request.client_info.name_tag, "sentinel");
-        assert_eq!(asked.request.connect_opts.jwt, world.sentinel.jwt);
-        assert_eq!(asked.request.base.subject, world.service.issuer.public_key());
+        let requested = world.service.next();
+        assert_eq!(requested.request.client_info.name_tag, "sentinel");
+        assert_eq!(requested.request.connect_opts.jwt, world.sentinel.jwt);
+        assert_eq!(requested.request.base.subject, world.service.issuer.public_key());
         // The account into which the user is put is fetched for it.
-        grant(&mut world, &asked);
+        grant(&mut world, &requested);
         assert_eq!(user.until_pong(), Vec::<String>::new());
         assert_eq!(user.info["remote_account"], world.app.public_key());
         world.service.wire.expect_nothing();
@@ -585,13 +586,13 @@ mod with_operators {
     fn a_service_puts_users_only_where_it_may() {
         let mut world = world(false);
         let mut user = login_with(&world.server, &world.sentinel, "");
-        let asked = world.service.next();
-        grant(&mut world, &asked);
+        let requested = world.service.next();
+        grant(&mut world, &requested);
         user.expect_error("Authorization Violation");
         world.server.wait_for_log("not permitted as valid account option for auth callout");
         let mut user = login_with(&world.server, &world.sentinel, r#","protocol":1"#);
-        let asked = world.service.next();
-        world.service.grant(&asked, |_| {});
+        let requested = world.service.next();
+        world.service.grant(&requested, |_| {});
         assert_eq!(user.until_pong(), Vec::<String>::new());
         assert_eq!(user.info["remote_account"], world.service.issuer.public_key());
         user.send("PUB $SYS.REQ.USER.AUTH 0\r\n\r\n");

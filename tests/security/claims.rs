@@ -1,11 +1,11 @@
-//! What the claims of accounts mean for their users, over their life (spec 03 §16 and §25).
+//! What the claims of accounts mean for their users, over their life.
 
-use crate::realm::{Credentials, Realm, Tenant, now};
-use crate::support::{Server, Wire, wait_until};
 use nats_server::base::jwt::account::WeightedMapping;
-use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::import_export::{Export, Import};
 use nats_server::base::jwt::{ActivationClaims, Share, UserClaims};
 use nkeys::KeyPair;
+use support::realm::{Credentials, Realm, Tenant, now};
+use support::{Server, Wire, wait_until};
 
 fn import(of: &Tenant, subject: &str, share: Share) -> Import {
     Import { account: of.id(), subject: subject.to_owned(), share, ..Import::default() }
@@ -186,7 +186,7 @@ fn an_export_with_the_importers_name_in_it_is_for_that_account() {
 fn imports_have_their_wildcards_in_the_places_that_the_claims_say() {
     let realm = Realm::new();
     // The old form, the new one, and one that changes the order: local and remote subjects.
-    for (old, ask, asked, news, delivered) in [
+    for (old, ask, requested, news, delivered) in [
         (true, "my.1.2.bar", "ask.1.in.2.bar", "prefix", "prefix.news.1.in.2.bar"),
         (false, "my.1.2.bar", "ask.1.in.2.bar", "got.*.*.>", "got.1.2.bar"),
         (false, "my.1.2.bar", "ask.2.in.1.bar", "got.$2.$1.>", "got.2.1.bar"),
@@ -200,7 +200,7 @@ fn imports_have_their_wildcards_in_the_places_that_the_claims_say() {
             service.to = std::mem::replace(&mut service.subject, "my.*.*.>".to_owned());
             stream.to = news.to_owned();
         } else {
-            let turned = asked.starts_with("ask.2");
+            let turned = requested.starts_with("ask.2");
             let local = if turned { "my.$2.$1.>" } else { "my.*.*.>" };
             service.local_subject = local.to_owned();
             stream.local_subject = news.to_owned();
@@ -208,10 +208,10 @@ fn imports_have_their_wildcards_in_the_places_that_the_claims_say() {
         b.claims.account.imports = vec![service, stream];
         let server = realm.server(&[&a, &b]);
         let (mut exporter, mut importer) = (a.user().accepted(&server), b.user().accepted(&server));
-        exporter.send(format!("SUB {asked} 1\r\n"));
+        exporter.send(format!("SUB {requested} 1\r\n"));
         exporter.expect_nothing();
         let got = passes(&mut importer, &mut exporter, ask);
-        assert!(got[0].starts_with(&format!("HMSG {asked} 1 ")), "{got:?}");
+        assert!(got[0].starts_with(&format!("HMSG {requested} 1 ")), "{got:?}");
         importer.send(format!("SUB {delivered} 2\r\n"));
         importer.expect_nothing();
         let got = passes(&mut exporter, &mut importer, "news.1.in.2.bar");
@@ -389,9 +389,9 @@ fn claims_in_messages_with_headers_are_taken() {
     let mut ask = |subject: &str, body: &str| {
         let (h, all) = (header.len(), header.len() + body.len());
         admin.wire.send(format!("HPUB {subject} answers.1 {h} {all}\r\n{header}{body}\r\n"));
-        let answer: serde_json::Value =
+        let response: serde_json::Value =
             serde_json::from_slice(&admin.wire.message().1).expect("JSON");
-        answer["data"]["message"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
+        response["data"]["message"].as_str().unwrap_or_else(|| panic!("{response}")).to_owned()
     };
     assert_eq!(ask("$SYS.REQ.CLAIMS.UPDATE", &realm.token(&a)), "jwt updated");
     let base = nats_server::base::jwt::Base {
@@ -477,7 +477,7 @@ fn the_system_account_is_asked_about_ones_own_account_only() {
     let mut asks = |subject: &str| {
         wire.send(format!("PUB {subject} inbox 0\r\n\r\n"));
         let (_, body) = wire.message();
-        // Digits of an answer prove nothing: some time or size in it may have the same.
+        // Digits of a reply prove nothing: some time or size in it may have the same.
         !body.starts_with(b"NATS/1.0 503") && !body.is_empty()
     };
     assert!(asks("own") && asks("$SYS.REQ.ACCOUNT.PING.CONNZ"));
@@ -500,8 +500,8 @@ fn users_are_told_about_themselves() {
     });
     let mut wire = user.accepted(&server);
     wire.send("SUB inbox 1\r\nPUB $SYS.REQ.USER.INFO inbox 0\r\n\r\n");
-    let answer: serde_json::Value = serde_json::from_slice(&wire.message().1).expect("JSON");
-    let data = &answer["data"];
+    let response: serde_json::Value = serde_json::from_slice(&wire.message().1).expect("JSON");
+    let data = &response["data"];
     assert_eq!(data["user"], user.id());
     assert_eq!((&data["account"], &data["account_name"]), (&a.id().into(), &"A".into()));
     assert_eq!(data["user_name"], "joe");
@@ -510,5 +510,5 @@ fn users_are_told_about_themselves() {
         serde_json::json!({"publish": {"deny": ["x"]}, "subscribe": {}})
     );
     let expires = data["expires"].as_i64().expect("a time") / 1_000_000_000;
-    assert!((50..=60).contains(&expires), "{answer}");
+    assert!((50..=60).contains(&expires), "{response}");
 }

@@ -1,11 +1,11 @@
-//! How long services take, as they are told (spec 03 §19, spec 04 §9).
+//! How long services take, as they are told.
 
 use crate::accepted;
-use crate::realm::{Realm, Tenant};
-use crate::support::{Server, Wire, wait_until};
 use nats_server::base::jwt::Share;
-use nats_server::base::jwt::shares::{Export, Import, Latency};
+use nats_server::base::jwt::import_export::{Export, Import, Latency};
 use serde_json::{Value, json};
+use support::realm::{Realm, Tenant};
+use support::{Server, Wire, wait_until};
 
 /// An account with a measured service, one that imports it, and somebody who hears the results.
 struct Services {
@@ -27,7 +27,7 @@ fn client(server: &Server, user: &str) -> Wire {
         r#""user":"{user}","pass":"p","headers":true,"no_responders":true,"name":"n-{user}","lang":"rust","version":"1""#
     );
     let mut wire = server.connect();
-    wire.answer_pings();
+    wire.reply_to_pings();
     wire.send(crate::connect_line(&members));
     assert_eq!(wire.until_pong(), Vec::<String>::new());
     wire
@@ -72,7 +72,7 @@ fn request(responder: &mut Wire) -> String {
     line.split(' ').nth(3).expect("a reply subject").to_owned()
 }
 
-fn answer(responder: &mut Wire, reply: &str) {
+fn respond(responder: &mut Wire, reply: &str) {
     responder.send(format!("PUB {reply} 2\r\nok\r\n"));
     responder.expect_nothing();
 }
@@ -127,7 +127,7 @@ fn an_answer_is_measured_between_both_connections() {
         for _ in 0..round_trips {
             responder.expect_nothing();
         }
-        answer(&mut responder, &reply);
+        respond(&mut responder, &reply);
         requestor.expect("MSG inbox 1 2\r\nok\r\n");
         let (text, result) = services.next();
         in_order(
@@ -172,7 +172,7 @@ fn a_requestor_that_shares_is_told_of_until_it_does_not_any_more() {
         requestor.send("PUB req inbox 0\r\n\r\n");
         requestor.expect_nothing();
         let reply = request(&mut responder);
-        answer(&mut responder, &reply);
+        respond(&mut responder, &reply);
         requestor.expect("MSG inbox 1 2\r\nok\r\n");
         let (_, result) = services.next();
         is_shared(&result["responder"], "A", "a");
@@ -185,7 +185,7 @@ fn a_requestor_that_shares_is_told_of_until_it_does_not_any_more() {
     }
 }
 
-/// A result without an answer, and without times.
+/// A result without a reply, and without times.
 fn is_failure(result: &Value, status: u16, description: &str) {
     assert_eq!((&result["status"], &result["description"]), (&json!(status), &json!(description)));
     assert!(result.get("responder").is_none());
@@ -207,7 +207,7 @@ fn requests_that_are_not_answered_have_a_result_that_says_why() {
                 is_not_shared(&result["requestor"]);
             }
         };
-        // Without a place for the answer, and whether or not anybody hears it.
+        // Without a place for the reply, and whether or not anybody hears it.
         requestor.send("PUB req 2\r\n1h\r\n");
         let (text, result) = services.next();
         is_failure(&result, 400, "Bad Request");
@@ -226,7 +226,7 @@ fn requests_that_are_not_answered_have_a_result_that_says_why() {
         let (_, result) = services.next();
         is_failure(&result, 504, "Service Timeout");
         who(&result);
-        answer(&mut responder, &late);
+        respond(&mut responder, &late);
         requestor.expect_nothing();
         services.results.expect_nothing();
     }
@@ -237,7 +237,7 @@ fn a_requestor_that_waits_no_longer_is_a_result() {
     let mut services = Services::start("latency: results", "");
     let mut responder = services.responder();
     let ends: [(&str, &str); 4] = [
-        // Its subscription to the answer ends, in one of several ways.
+        // Its subscription to the reply ends, in one of several ways.
         ("SUB r.1 7\r\n", "UNSUB 7\r\n"),
         ("SUB r.* 7\r\n", "UNSUB 7\r\n"),
         ("SUB r.1 7\r\nUNSUB 7 1\r\n", "PUB r.1 0\r\n\r\n"),
@@ -256,17 +256,17 @@ fn a_requestor_that_waits_no_longer_is_a_result() {
         let (_, result) = services.next();
         is_failure(&result, 408, "Request Timeout");
         is_not_shared(&result["requestor"]);
-        answer(&mut responder, &late);
+        respond(&mut responder, &late);
         services.results.expect_nothing();
     }
-    // As long as somebody else of the account listens, the answer is waited for.
+    // As long as somebody else of the account listens, the reply is waited for.
     let (mut first, mut second) = (client(&services.server, "b"), client(&services.server, "b"));
     second.send("SUB r.> 8\r\n");
     second.expect_nothing();
     first.send("SUB r.1 7\r\nPUB req r.1 0\r\n\r\nUNSUB 7\r\n");
     first.expect_nothing();
     let reply = request(&mut responder);
-    answer(&mut responder, &reply);
+    respond(&mut responder, &reply);
     second.expect("MSG r.1 8 2\r\nok\r\n");
     assert_eq!(services.next().1["status"], 200);
 }
@@ -332,7 +332,7 @@ fn measured_by_header(share: bool) {
         requestor.send(hpub("req inbox", &lines));
         let reply = request(&mut responder);
         assert_eq!(reply.ends_with(".T"), measured, "{reply}");
-        answer(&mut responder, &reply);
+        respond(&mut responder, &reply);
         requestor.expect("MSG inbox 1 2\r\nok\r\n");
         let mut expect = |status: u16| {
             if measured {
@@ -366,7 +366,7 @@ fn a_percentage_of_the_requests_is_measured() {
         requestor.send("PUB req inbox 0\r\n\r\n");
         let reply = request(&mut responder);
         tracked += usize::from(reply.ends_with(".T"));
-        answer(&mut responder, &reply);
+        respond(&mut responder, &reply);
         requestor.expect("MSG inbox 1 2\r\nok\r\n");
     }
     for _ in 0..tracked {
@@ -389,13 +389,13 @@ fn answers_in_another_order_than_requests_have_their_own_results() {
     let _first = request(&mut responder);
     requestor.send(&ask);
     let second = request(&mut responder);
-    answer(&mut responder, &second);
+    respond(&mut responder, &second);
     requestor.expect("MSG inbox 1 2\r\nok\r\n");
-    let (_, answered) = services.next();
+    let (_, replied) = services.next();
     let (_, late) = services.next();
-    assert_eq!((&answered["status"], &late["status"]), (&json!(200), &json!(504)));
+    assert_eq!((&replied["status"], &late["status"]), (&json!(200), &json!(504)));
     let start = |result: &Value| result["start"].as_str().expect("a time").to_owned();
-    assert!(start(&late) < start(&answered), "{late} {answered}");
+    assert!(start(&late) < start(&replied), "{late} {replied}");
     requestor.expect_nothing();
 }
 
@@ -465,7 +465,7 @@ fn reloads_begin_and_end_measurements() {
         assert_eq!(services.server.reload(&config(export, "")), Ok(()));
         requestor.send("PUB req inbox 0\r\n\r\n");
         let reply = request(&mut responder);
-        answer(&mut responder, &reply);
+        respond(&mut responder, &reply);
         requestor.expect("MSG inbox 1 2\r\nok\r\n");
         if export.is_empty() {
             services.results.expect_nothing();
@@ -508,7 +508,7 @@ fn claims_begin_and_end_measurements() {
     let mut ask = |lines: &str| {
         requestor.send(hpub("request inbox", lines));
         let reply = request(&mut responder);
-        answer(&mut responder, &reply);
+        respond(&mut responder, &reply);
         requestor.expect("MSG inbox 1 2\r\nok\r\n");
     };
     let latency = |sampling| Some(Latency { sampling, results: "results".to_owned() });
@@ -556,6 +556,6 @@ fn requests_by_who_is_not_listened_to_are_still_answered() {
     requestor.send("SUB inbox 1\r\nPUB req inbox 0\r\n\r\n");
     let reply = request(&mut responder);
     assert!(reply.ends_with(".T"));
-    answer(&mut responder, &reply);
+    respond(&mut responder, &reply);
     requestor.expect("MSG inbox 1 2\r\nok\r\n");
 }

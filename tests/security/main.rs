@@ -1,27 +1,20 @@
-//! Who may connect and what they may do, seen from the server's sockets (spec 03).
-
-#[path = "../tls/certificates.rs"]
-#[allow(dead_code)] // Each test binary uses its part.
-mod certificates;
-#[path = "../support/mod.rs"]
-mod support;
-#[path = "../tls/wire.rs"]
-#[allow(dead_code)] // Each test binary uses its part.
-mod wire;
+//! Who may connect and what they may do, seen from the server's sockets.
 
 mod accounts;
 mod authentication;
 mod callout;
 mod claims;
-mod closing;
+mod close_reasons;
+mod extensions;
+mod import_export;
 mod latency;
+mod limits;
 mod mappings;
 mod operator;
 mod permissions;
-mod realm;
 mod responses;
-mod sharing;
 mod storage;
+mod tls;
 
 use support::{Server, Wire, connect_line};
 

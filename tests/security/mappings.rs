@@ -1,7 +1,7 @@
-//! Subject mappings of accounts (spec 03 §15.1).
+//! Subject mappings of accounts.
 
 use crate::accepted;
-use crate::support::{Server, Wire};
+use support::{Server, Wire};
 
 /// Publishes `n` messages to a subject and returns how many `sink` got, by subject.
 fn spread(
@@ -67,9 +67,9 @@ fn destinations_share_messages_by_weight_and_the_rest_stays() {
     sink.expect_nothing();
     let counts = spread(&mut source, &mut sink, "foo", 5000);
     assert_eq!(counts.values().sum::<usize>(), 5000);
-    for (subject, least, most) in [("one", 700, 1300), ("two", 1150, 1850), ("foo", 2100, 2900)] {
+    for (subject, least, max) in [("one", 700, 1300), ("two", 1150, 1850), ("foo", 2100, 2900)] {
         let n = counts.get(subject).copied().unwrap_or(0);
-        assert!((least..=most).contains(&n), "{subject}: {n}");
+        assert!((least..=max).contains(&n), "{subject}: {n}");
     }
 }
 

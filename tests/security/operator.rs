@@ -1,17 +1,17 @@
-//! Operator mode: accounts and users that come as signed claims (spec 03 §7 and §22 to §25).
+//! Operator mode: accounts and users that come as signed claims.
 
 use crate::login;
-use crate::realm::{Credentials, Realm, Tenant, now, reaches};
-use crate::support::{Server, Wire, wait_until};
 use data_encoding::BASE64URL_NOPAD;
 use nats_server::base::jwt::account::{Scope, Trace};
-use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::import_export::{Export, Import};
 use nats_server::base::jwt::user::{Responses, TimeRange};
 use nats_server::base::jwt::{ActivationClaims, Share, UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpListener;
+use support::realm::{Credentials, Realm, Tenant, now, reaches};
+use support::{Server, Wire, wait_until};
 
 #[test]
 fn users_with_a_token_of_their_account_are_let_in() {
@@ -157,9 +157,9 @@ fn permissions_and_limits_of_the_token_hold() {
         ]
     );
     assert_eq!(wire.info["max_payload"], 100);
-    let mut asker = a.user().accepted(&server);
-    asker.send("SUB inbox 1\r\nPUB a inbox 0\r\n\r\n");
-    asker.sync();
+    let mut requester = a.user().accepted(&server);
+    requester.send("SUB inbox 1\r\nPUB a inbox 0\r\n\r\n");
+    requester.sync();
     let (line, _) = wire.message();
     assert!(line.starts_with("MSG a 2 inbox"), "{line}");
     wire.send("PUB inbox 1\r\nx\r\nPUB inbox 1\r\ny\r\n");
@@ -523,9 +523,9 @@ fn a_strict_operator_wants_signing_keys() {
     let token = realm.token(&a);
     let (id, size) = (a.id(), token.len());
     wire.send(format!("PUB $SYS.REQ.ACCOUNT.{id}.CLAIMS.UPDATE answers.1 {size}\r\n{token}\r\n"));
-    let answer: serde_json::Value = serde_json::from_slice(&wire.message().1).expect("JSON");
+    let response: serde_json::Value = serde_json::from_slice(&wire.message().1).expect("JSON");
     assert_eq!(
-        answer["error"]["description"],
+        response["error"]["description"],
         "jwt update resulted in error - operator requires issuer to be a signing key"
     );
 }
@@ -569,14 +569,14 @@ fn updates_that_cannot_be_are_answered_with_the_reason() {
     let mut admin = realm.admin(&server);
     let mut failed = |account: &str, body: &str| {
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.CLAIMS.UPDATE");
-        let answer = admin.ask_json(&subject, body);
-        assert_eq!(answer["server"]["id"], answer["server"]["name"], "{answer}");
-        match answer["error"]["code"].as_i64() {
+        let response = admin.ask_json(&subject, body);
+        assert_eq!(response["server"]["id"], response["server"]["name"], "{response}");
+        match response["error"]["code"].as_i64() {
             Some(code) => {
-                assert_eq!((code, &answer["error"]["account"]), (500, &account.into()));
-                answer["error"]["description"].as_str().expect("text").to_owned()
+                assert_eq!((code, &response["error"]["account"]), (500, &account.into()));
+                response["error"]["description"].as_str().expect("text").to_owned()
             }
-            None => answer["data"]["message"].as_str().expect("text").to_owned(),
+            None => response["data"]["message"].as_str().expect("text").to_owned(),
         }
     };
     assert_eq!(failed(&a.id(), ""), "jwt update error - request body is empty");
@@ -610,9 +610,9 @@ fn a_directory_takes_keeps_and_gives_claims() {
     admin.push(&realm, &realm.system);
     server.wait_for_log("System account fetched and updated");
     admin.push(&realm, &a);
-    let answer = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &realm.token(&b));
-    assert_eq!(answer["data"]["message"], "jwt updated");
-    assert_eq!(answer["data"]["account"], b.id());
+    let response = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &realm.token(&b));
+    assert_eq!(response["data"]["message"], "jwt updated");
+    assert_eq!(response["data"]["account"], b.id());
     let (mut user, _b) = (a.user().accepted(&server), b.user().accepted(&server));
     let file = |tenant: &Tenant| server.path(format!("jwt/{}.jwt", tenant.id()));
     let stored = std::fs::read_to_string(file(&a)).expect("a file");
@@ -649,8 +649,9 @@ fn a_directory_takes_keeps_and_gives_claims() {
         let claims = nats_server::base::jwt::Base { subject: me, ..Default::default() };
         let body = serde_json::json!({"accounts": accounts});
         let token = nats_server::base::jwt::encode(&claims, &body, key, now()).expect("claims");
-        let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
-        let text = answer["data"]["message"].as_str().or(answer["error"]["description"].as_str());
+        let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
+        let text =
+            response["data"]["message"].as_str().or(response["error"]["description"].as_str());
         text.expect("text").to_owned()
     };
     assert!(delete(&KeyPair::new_operator(), &[a.id()]).ends_with("failed - not trusted"));
@@ -681,8 +682,8 @@ fn a_cache_takes_only_what_is_in_use() {
     let mut admin = realm.admin(&server);
     let mut message = |tenant: &Tenant| {
         let subject = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", tenant.id());
-        let answer = admin.ask_json(&subject, &realm.token(tenant));
-        answer["data"]["message"].as_str().expect("text").to_owned()
+        let response = admin.ask_json(&subject, &realm.token(tenant));
+        response["data"]["message"].as_str().expect("text").to_owned()
     };
     a.claims.base.name = "new".to_owned();
     assert_eq!(message(&a), "jwt updated cache");
@@ -736,7 +737,7 @@ fn claims_come_from_a_url() {
     let (a, strangers) = (Tenant::new("A"), Tenant::new("strangers"));
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/jwt/v1/accounts/", listener.local_addr().expect("address"));
-    let answers: BTreeMap<String, String> = [
+    let responses: BTreeMap<String, String> = [
         (String::new(), "hello".to_owned()),
         (a.id(), realm.token(&a)),
         (realm.system.id(), realm.token(&realm.system)),
@@ -757,13 +758,13 @@ fn claims_come_from_a_url() {
             let text = String::from_utf8_lossy(&request);
             let path = text.split(' ').nth(1).unwrap_or_default();
             let key = path.strip_prefix("/jwt/v1/accounts/").unwrap_or("?");
-            let answer = match answers.get(key) {
+            let response = match responses.get(key) {
                 Some(body) => {
                     format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len())
                 }
                 None => "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".to_owned(),
             };
-            let _ = stream.write_all(answer.as_bytes());
+            let _ = stream.write_all(response.as_bytes());
         }
     });
     let server = Server::start(&format!("{}resolver: URL(\"{url}\")\n", realm.head()));
@@ -802,9 +803,9 @@ fn malformed_tokens_harm_nobody_else() {
     good.accepted(&server);
 }
 
-mod judgement;
+mod claim_changes;
 mod kept_claims;
-mod lives;
 mod refused_claims;
 mod sources;
 mod starts;
+mod user_validation;

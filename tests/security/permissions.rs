@@ -1,8 +1,8 @@
-//! What users may publish and subscribe to (spec 03 §12, spec 01 §7.3).
+//! What users may publish and subscribe to.
 
-use crate::support::{Server, Wire};
 use crate::{accepted, connect_line};
 use serde_json::{Value, json};
+use support::{Server, Wire};
 
 /// A server with a user `u` of these permissions and an unrestricted user `all`.
 fn server(permissions: &str) -> Server {
@@ -67,8 +67,8 @@ fn users_are_told_what_they_may_do() {
     let told = |members: &str| {
         let mut wire = accepted(&server, members);
         wire.send("SUB _INBOX.a 1\r\nPUB $SYS.REQ.USER.INFO _INBOX.a 0\r\n\r\n");
-        let answer: Value = serde_json::from_slice(&wire.message().1).expect("JSON");
-        answer["data"].clone()
+        let response: Value = serde_json::from_slice(&wire.message().1).expect("JSON");
+        response["data"].clone()
     };
     let expected = json!({
         "user": "u", "account": "A", "account_name": "A",

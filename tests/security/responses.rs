@@ -1,9 +1,8 @@
-//! The answers that services owe to other accounts, and when they are not waited for any longer
-//! (spec 03 §18); what crosses accounts in the statistics of both.
+//! The replies that services owe to other accounts, and when they are not waited for any longer; what crosses accounts in the statistics of both.
 
 use crate::accepted;
-use crate::support::{Server, Wire, wait_until};
 use serde_json::{Value, json};
+use support::{Server, Wire, wait_until};
 
 fn start(exports: &str, imports: &str) -> Server {
     Server::start(&format!(
@@ -22,11 +21,11 @@ fn two_services() -> Server {
 
 fn user(server: &Server, name: &str) -> Wire {
     let mut wire = accepted(server, &format!(r#""user":"{name}","pass":"p","headers":true"#));
-    wire.answer_pings();
+    wire.reply_to_pings();
     wire
 }
 
-/// The answers that account A owes, by their subjects.
+/// The replies that account A owes, by their subjects.
 fn owed(server: &Server) -> serde_json::Map<String, Value> {
     let document = server.monitor("/accountz?acc=A");
     let responses = document["account_detail"]["responses"].clone();
@@ -70,7 +69,7 @@ fn requests_that_are_not_answered_are_shown_until_they_are() {
         });
         assert_eq!(owed_now[reply], expected);
     }
-    // Each answer is one less.
+    // Each reply is one less.
     for reply in &replies[..5] {
         a.send(format!("PUB {reply} 0\r\n\r\n"));
     }
@@ -118,7 +117,7 @@ fn nothing_is_owed_where_nobody_can_answer_or_asks_for_it() {
     b.send("PUB foo 0\r\n\r\n".repeat(10));
     b.expect_nothing();
     assert!(owed(&server).is_empty(), "no reply subject");
-    // Of requestors that give up before there is an answer.
+    // Of requestors that give up before there is a reply.
     for n in 0..10 {
         b.send(format!("SUB r.{n} {n}\r\nUNSUB {n} 1\r\nPUB foo r.{n} 0\r\n\r\n"));
     }

@@ -1,11 +1,11 @@
-//! What the claims of accounts let JetStream hold for them (spec 03 §21.2 and §25).
+//! What the claims of accounts let JetStream hold for them.
 
-use crate::realm::{Realm, Tenant, now};
-use crate::support::{Server, Wire, wait_until};
 use nats_server::base::jwt::Share;
 use nats_server::base::jwt::account::JetStreamLimits;
-use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::import_export::{Export, Import};
 use serde_json::{Value, json};
+use support::realm::{Realm, Tenant, now};
+use support::{Server, Wire, wait_until};
 
 const UNLIMITED: JetStreamLimits = JetStreamLimits {
     memory_storage: -1,
@@ -41,8 +41,8 @@ impl User {
         self.0.send(format!("PUB {subject} answers.1 {}\r\n", body.len()));
         self.0.send(body);
         self.0.send("\r\n");
-        let (line, answer) = self.0.message();
-        serde_json::from_slice(&answer).unwrap_or_else(|e| panic!("{e}: {line}"))
+        let (line, response) = self.0.message();
+        serde_json::from_slice(&response).unwrap_or_else(|e| panic!("{e}: {line}"))
     }
 
     fn api(&mut self, what: &str, body: &Value) -> Value {
@@ -71,12 +71,12 @@ impl User {
     }
 }
 
-fn is_ok(answer: &Value) {
-    assert!(answer.get("error").is_none(), "{answer}");
+fn is_ok(response: &Value) {
+    assert!(response.get("error").is_none(), "{response}");
 }
 
-fn fails(answer: &Value, text: &str) {
-    assert_eq!(answer["error"]["description"], text, "{answer}");
+fn fails(response: &Value, text: &str) {
+    assert_eq!(response["error"]["description"], text, "{response}");
 }
 
 #[test]
@@ -332,8 +332,8 @@ fn limits_that_the_server_has_no_room_for_leave_those_before() {
         a.claims.account.limits.jetstream = jetstream;
         admin.push(&realm, &a);
         user.0.send("PUB $JS.API.INFO answers.1 0\r\n\r\n");
-        let (_, answer) = user.0.message();
-        assert!(answer.starts_with(b"NATS/1.0 503"));
+        let (_, response) = user.0.message();
+        assert!(response.starts_with(b"NATS/1.0 503"));
     }
 }
 
@@ -386,7 +386,7 @@ fn streams_take_messages_of_imports_that_come_later() {
     };
     let server = Server::start(&configured(""));
     let mut wire = crate::accepted(&server, r#""user":"i","pass":"p""#);
-    wire.answer_pings();
+    wire.reply_to_pings();
     wire.send("SUB answers.* 1\r\n");
     wire.expect_nothing();
     let mut user = User(wire);
@@ -410,13 +410,13 @@ fn with_directory(realm: &Realm, store: &std::path::Path, room: &str) -> Server 
 }
 
 /// Asks a server to delete an account.
-fn delete(realm: &Realm, admin: &mut crate::realm::Admin, tenant: &Tenant) {
+fn delete(realm: &Realm, admin: &mut support::realm::Admin, tenant: &Tenant) {
     let key = &realm.operator;
     let claims = nats_server::base::jwt::Base { subject: key.public_key(), ..Default::default() };
     let body = json!({"accounts": [tenant.id()]});
     let deletion = nats_server::base::jwt::encode(&claims, &body, key, now()).expect("claims");
-    let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &deletion);
-    assert_eq!(answer["data"]["message"], "deleted 1 accounts", "{answer}");
+    let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &deletion);
+    assert_eq!(response["data"]["message"], "deleted 1 accounts", "{response}");
 }
 
 /// A deleted account went on being asked for its streams, and each one left a subscription behind.
@@ -440,7 +440,7 @@ fn deleted_accounts_leave_nothing_behind_and_make_room() {
         assert_eq!(user.api("INFO", &json!({}))["limits"]["max_memory"], 7 * MIB);
         drop(user);
         delete(&realm, &mut admin, &a);
-        // The first request to the system account leaves one for answers.
+        // The first request to the system account leaves one for replies.
         let before = *before.get_or_insert_with(|| subscriptions(&server));
         wait_until("the subscriptions end", || (subscriptions(&server) <= before).then_some(()));
     }
@@ -506,9 +506,9 @@ fn a_deleted_account_has_its_streams_again_with_new_claims() {
     let server = with_directory(&realm, store.path(), "256MB");
     let mut admin = realm.admin(&server);
     let token = realm.token(&a);
-    let update = |admin: &mut crate::realm::Admin, token: &str| {
-        let answer = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", token);
-        assert_eq!(answer["data"]["message"], "jwt updated", "{answer}");
+    let update = |admin: &mut support::realm::Admin, token: &str| {
+        let response = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", token);
+        assert_eq!(response["data"]["message"], "jwt updated", "{response}");
     };
     update(&mut admin, &token);
     let mut user = User::of(&a, &server);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use sublist::Subscription;
 
 /// Ends a run that hangs. Scaling 5,000 consumers up takes 110 s on two processors.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn measure(
     servers: &[Arc<Server>],
@@ -43,7 +43,7 @@ fn measure(
 
 /// Repeats an attempt until it succeeds.
 fn patiently(mut attempt: impl FnMut() -> Fallible<()>) -> Fallible<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt() {
             Err(_) if Instant::now() < deadline => std::thread::sleep(100 * INTERVAL),
@@ -66,7 +66,7 @@ fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallib
     await_health(servers)?;
     let account = servers[0].account("BULK").ok_or("no account")?;
     let mut bulk = Publisher::new(&servers[0], &account, LARGE)?;
-    // An answer can overtake the subscriptions of the server that sent it.
+    // A reply can overtake the subscriptions of the server that sent it.
     let await_interest = |subject: &str| {
         let is_taken = || {
             account

@@ -1,5 +1,5 @@
 //! How the two ends of a route or leafnode connection agree on compression, and the level that
-//! `s2_auto` chooses (spec 05 §3.1 and §3.2).
+//! `s2_auto` chooses.
 
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ pub fn level(round_trip: Duration, thresholds: &[Duration]) -> Mode {
 /// The level of an `s2_auto` connection over time.
 ///
 /// A busy server answers pings late. That looks like distance, which would raise the compression level and delay it
-/// further (SCENARIOS 40). So the shortest recent measurement counts, and one taken while output was pending counts
+/// further. So the shortest recent measurement counts, and one taken while output was pending counts
 /// only if it is shorter still.
 #[derive(Clone, Debug)]
 pub struct AutoLevel {
@@ -142,7 +142,7 @@ impl AutoLevel {
     }
 }
 
-/// What a reload of the mode means for a connection (spec 05 §5.14).
+/// What a reload of the mode means for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterReload {
     /// Nothing.
@@ -153,10 +153,10 @@ pub enum AfterReload {
     Reconnect,
 }
 
-/// The action for a connection that `agreed` on one mode when a reload has `configured` another.
+/// The action for a connection that `committed` on one mode when a reload has `configured` another.
 #[must_use]
-pub fn after_reload(agreed: Mode, configured: Mode) -> AfterReload {
-    match (agreed, configured) {
+pub fn after_reload(committed: Mode, configured: Mode) -> AfterReload {
+    match (committed, configured) {
         (Mode::NotSupported, _) | (Mode::Off, Mode::Off) => AfterReload::Keep,
         (Mode::Off, _) | (_, Mode::Off | Mode::Accept | Mode::NotSupported) => {
             AfterReload::Reconnect
@@ -210,7 +210,6 @@ mod tests {
         }
     }
 
-    /// Scenario 40.
     #[test]
     fn a_busy_server_does_not_compress_more() {
         let ms = Duration::from_millis;

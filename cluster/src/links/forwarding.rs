@@ -1,4 +1,4 @@
-//! Which connections a message is forwarded to (spec 05 §4.1 and §4.2).
+//! Which connections a message is forwarded to.
 //!
 //! Local subscriptions always get the message. For other servers: a message crosses at most one route, never
 //! returns to the leaf cluster it came from, and reaches one member of each queue group, preferring nearer ones.
@@ -97,7 +97,7 @@ pub enum Verdict {
 
 /// Decides how to treat the queue member `target`.
 #[must_use]
-pub fn judge_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
+pub fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
     let leaf = matches!(target.side, Side::Leaf { .. });
     if target.side == Side::Local {
         return Verdict::Deliver;
@@ -179,7 +179,7 @@ pub fn serve_group<'m, M>(
     let (before, after) = members.split_at(start.min(members.len()));
     for member in after.iter().chain(before) {
         let target = describe(member);
-        match judge_member(source, &target) {
+        match validate_member(source, &target) {
             Verdict::LastResort => {
                 if last_resort.is_none_or(|(distance, _)| target.distance < distance) {
                     last_resort = Some((target.distance, member));
@@ -206,7 +206,7 @@ pub fn serve_group<'m, M>(
     }
     if fallback.is_none() && source.side == Side::Route {
         fallback = after.iter().chain(before).find(|&member| {
-            judge_member(source, &describe(member)) == Verdict::Fallback && !has_plain(member)
+            validate_member(source, &describe(member)) == Verdict::Fallback && !has_plain(member)
         });
     }
     let chosen = fallback.or(last_resort.map(|(_, member)| member));
@@ -271,8 +271,8 @@ mod tests {
         assert!(!takes(&source(HUB, "edge"), &other, false));
         assert!(!takes(&source(ROUTE, "edge"), &other, false));
         assert!(takes(&source(HUB, "other"), &other, false));
-        assert_eq!(judge_member(&source(HUB, "edge"), &other), Verdict::Skip);
-        assert_eq!(judge_member(&source(ROUTE, "edge"), &other), Verdict::Skip);
+        assert_eq!(validate_member(&source(HUB, "edge"), &other), Verdict::Skip);
+        assert_eq!(validate_member(&source(ROUTE, "edge"), &other), Verdict::Skip);
     }
 
     #[test]
@@ -293,9 +293,9 @@ mod tests {
             (SPOKE, route, Verdict::Skip),
             (SPOKE, leaf, Verdict::Fallback),
         ] {
-            assert_eq!(judge_member(&source(from, ""), &to), expected, "{from:?} to {to:?}");
+            assert_eq!(validate_member(&source(from, ""), &to), expected, "{from:?} to {to:?}");
         }
-        assert_eq!(judge_member(&source(HUB, "edge"), &for_leaf), Verdict::Skip);
+        assert_eq!(validate_member(&source(HUB, "edge"), &for_leaf), Verdict::Skip);
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! The pings of one connection between servers (spec 05 §1.3).
+//! The pings of one connection between servers.
 //!
 //! The driver calls [`Heartbeat::due`] at each deadline and reports pongs and all other input. Any byte proves that
-//! the peer is alive: on a slow link a pong can be stuck behind megabytes (SCENARIOS 46).
+//! the peer is alive: on a slow link a pong can be stuck behind megabytes.
 
 use crate::raft::Time;
 use std::time::Duration;
@@ -77,7 +77,7 @@ impl Heartbeat {
     }
 
     /// Something was received.
-    pub fn heard(&mut self) {
+    pub fn on_message(&mut self) {
         self.outstanding = 0;
     }
 
@@ -117,17 +117,16 @@ mod tests {
         }
     }
 
-    /// Scenario 46.
     #[test]
     fn whatever_is_received_proves_life() {
         let mut heart = Heartbeat::new(SECOND, 1, 0.0, Time::ZERO);
         for _ in 0..5 {
             assert_eq!(heart.due(heart.next()), Beat::Ping);
-            heart.heard();
+            heart.on_message();
         }
     }
 
-    /// Each pong was taken for the answer to the latest ping, so that a slow line looked fast.
+    /// Each pong was taken for the reply to the latest ping, so that a slow line looked fast.
     #[test]
     fn a_pong_is_timed_from_its_own_ping() {
         let mut heart = Heartbeat::new(SECOND, 9, 0.0, Time::ZERO);

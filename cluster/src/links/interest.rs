@@ -1,4 +1,4 @@
-//! Interest propagation to other servers (spec 05 §5.10).
+//! Interest propagation to other servers.
 //!
 //! The driver reads an account's changes from its `sublist::tally`, and stores there whether the peer knows of each
 //! subscription, as these methods return it.
@@ -40,7 +40,7 @@ pub struct Merged {
 
 /// The update to send after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum InterestUpdate {
     /// Nothing.
     None,
     /// The interest is new. Carries the weight of a queue group.
@@ -59,9 +59,9 @@ impl Merged {
     }
 
     /// Records the new `count` of `what`; `known` means that the previous count was not zero.
-    pub fn change(&mut self, what: &Subscribed<'_>, count: u32, known: bool) -> News {
+    pub fn change(&mut self, what: &Subscribed<'_>, count: u32, known: bool) -> InterestUpdate {
         if count == 0 && !known {
-            return News::None;
+            return InterestUpdate::None;
         }
         let key: Key = match what.queue {
             None => what.subject.into(),
@@ -83,31 +83,31 @@ impl Merged {
         let now = one.weight;
         if one.parts == 0 {
             self.told.remove(&key);
-            News::Ends
+            InterestUpdate::Ends
         } else if is_new {
-            News::Begins(now)
+            InterestUpdate::Begins(now)
         } else if now != weight {
-            News::Weighs(now)
+            InterestUpdate::Weighs(now)
         } else {
-            News::None
+            InterestUpdate::None
         }
     }
 }
 
 /// Encodes interest updates for one route.
 #[derive(Clone, Debug, Default)]
-pub struct RouteTeller {
+pub struct RouteInterestEncoder {
     names_account: bool,
     takes_origins: bool,
     takes_origins_at_the_end: bool,
     permissions: Permissions,
 }
 
-impl RouteTeller {
+impl RouteInterestEncoder {
     /// For a connection that was registered.
     #[must_use]
-    pub fn new(registration: &Registration, permissions: Permissions) -> RouteTeller {
-        RouteTeller {
+    pub fn new(registration: &Registration, permissions: Permissions) -> RouteInterestEncoder {
+        RouteInterestEncoder {
             names_account: !matches!(registration.place, Place::Account(_)),
             takes_origins: registration.takes_origins,
             takes_origins_at_the_end: registration.takes_origins_at_the_end,
@@ -122,7 +122,7 @@ impl RouteTeller {
 
     /// Appends the interest update, if any, for the new `count` of `what`. Returns whether the peer now knows of
     /// this interest.
-    pub fn tell(
+    pub fn notify(
         &self,
         out: &mut Vec<u8>,
         account: &str,
@@ -159,23 +159,28 @@ mod tests {
 
     const PLAIN: Subscribed<'_> = Subscribed { subject: b"foo", queue: None, origin: b"" };
 
-    fn told(teller: &RouteTeller, what: Subscribed<'_>, count: u32, known: bool) -> (String, bool) {
+    fn told(
+        encoder: &RouteInterestEncoder,
+        what: Subscribed<'_>,
+        count: u32,
+        known: bool,
+    ) -> (String, bool) {
         let mut out = Vec::new();
-        let knows = teller.tell(&mut out, "A", &what, count, known);
+        let knows = encoder.notify(&mut out, "A", &what, count, known);
         (String::from_utf8(out).expect("text").replace("\r\n", ";"), knows)
     }
 
     #[test]
     fn a_route_is_told_by_the_table() {
-        let all = RouteTeller {
+        let all = RouteInterestEncoder {
             names_account: true,
             takes_origins: true,
             takes_origins_at_the_end: true,
             permissions: Permissions::default(),
         };
-        let for_one = RouteTeller { names_account: false, ..all.clone() };
-        let older = RouteTeller { takes_origins_at_the_end: false, ..all.clone() };
-        let oldest = RouteTeller { takes_origins: false, ..older.clone() };
+        let for_one = RouteInterestEncoder { names_account: false, ..all.clone() };
+        let older = RouteInterestEncoder { takes_origins_at_the_end: false, ..all.clone() };
+        let oldest = RouteInterestEncoder { takes_origins: false, ..older.clone() };
         let group = Subscribed { queue: Some(b"q"), ..PLAIN };
         let edge = Subscribed { origin: b"edge", ..PLAIN };
         let table = [
@@ -192,17 +197,19 @@ mod tests {
             (&oldest, edge, 0, true, "RS- A foo;", false),
             (&for_one, group, 1, false, "RS+ foo q 1;", true),
         ];
-        for (teller, what, count, known, line, knows) in table {
-            assert_eq!(told(teller, what, count, known), (line.to_owned(), knows), "{line}");
+        for (encoder, what, count, known, line, knows) in table {
+            assert_eq!(told(encoder, what, count, known), (line.to_owned(), knows), "{line}");
         }
     }
 
     #[test]
     fn what_is_not_imported_any_more_is_taken_back() {
-        let mut teller = RouteTeller { names_account: true, ..RouteTeller::default() };
-        let deny = parser::json_input::SubjectLists { allow: vec![], deny: vec!["foo".into()] };
-        teller.set_permissions(Permissions { import: Some(deny), export: None });
-        assert_eq!(told(&teller, PLAIN, 1, true), ("RS- A foo;".to_owned(), false));
-        assert_eq!(told(&teller, PLAIN, 1, false), (String::new(), false));
+        let mut encoder =
+            RouteInterestEncoder { names_account: true, ..RouteInterestEncoder::default() };
+        let deny =
+            parser::compat::json_read::SubjectLists { allow: vec![], deny: vec!["foo".into()] };
+        encoder.set_permissions(Permissions { import: Some(deny), export: None });
+        assert_eq!(told(&encoder, PLAIN, 1, true), ("RS- A foo;".to_owned(), false));
+        assert_eq!(told(&encoder, PLAIN, 1, false), (String::new(), false));
     }
 }

@@ -1,6 +1,6 @@
-//! Which interest crosses a route (spec 05 §5.11).
+//! Which interest crosses a route.
 
-use parser::json_input::SubjectLists;
+use parser::compat::json_read::SubjectLists;
 use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard};
 
 /// What this server lets through.

@@ -1,16 +1,17 @@
-//! Assignments: which stream or consumer there is, how it is configured, and where (spec 08b §3).
+//! Assignments: which stream or consumer there is, how it is configured, and where.
 
 use super::Malformed;
 use super::group::Group;
 use super::json::{Fields, Object, Unknown, json_of};
 use jetstream::api::decode::{Object as Shape, decode};
+use jetstream::api::level;
+use jetstream::api::level::{API_LEVEL, REQUIRED_LEVEL};
 use jetstream::api::shapes;
-use jetstream::api_level::{self, API_LEVEL, REQUIRED_LEVEL};
 use jetstream::backup::read_consumer_state;
 use jetstream::config::{ConsumerConfig, StreamConfig};
-use jetstream::consumer::state::ConsumerState;
+use jetstream::consumer::store::state::ConsumerState;
 use jetstream::metadata::Metadata;
-use jetstream::time::DateTime;
+use jetstream::util::time::DateTime;
 use std::sync::Arc;
 
 /// Who asked for an asset.
@@ -151,7 +152,7 @@ impl<T: Config> Proposed<T> {
         let unsupported = unknown.or_else(|| {
             let metadata = config.metadata();
             let level = metadata.get(REQUIRED_LEVEL).unwrap_or_default();
-            (!api_level::supports(metadata)).then(|| {
+            (!level::supports(metadata)).then(|| {
                 format!("unsupported - required API level: {level}, current API level: {API_LEVEL}")
             })
         });
@@ -167,7 +168,7 @@ impl<T: Config> Proposed<T> {
         read(&valid).unwrap_or_default()
     }
 
-    /// Why the asset cannot run here, if that is so (spec 08b §19).
+    /// Why the asset cannot run here, if that is so.
     pub fn unsupported(&self) -> Option<&str> {
         self.unsupported.as_deref()
     }
@@ -188,7 +189,7 @@ pub struct StreamAssignment {
     pub sync: String,
     /// The subject of the request.
     pub subject: String,
-    /// Where the answer goes. Empty when it was answered.
+    /// Where the reply goes. Empty when it was answered.
     pub reply: String,
     /// The state that it is restored with, as the archive has it.
     pub restore_state: Option<Arc<[u8]>>,
@@ -212,7 +213,7 @@ pub struct ConsumerAssignment {
     pub group: Group,
     /// The subject of the request.
     pub subject: String,
-    /// Where the answer goes. Empty when it was answered.
+    /// Where the reply goes. Empty when it was answered.
     pub reply: String,
     /// The JSON of the state that it begins with; see [`ConsumerAssignment::initial_state`].
     pub state: Option<Arc<[u8]>>,
@@ -382,7 +383,7 @@ impl ConsumerAssignment {
     }
 
     /// The state that the consumer begins with. Go servers send one when they restore a backup, and when version
-    /// 2.14 hands a consumer to other peers because its stream scales down (spec 08b §12, §15).
+    /// 2.14 hands a consumer to other peers because its stream scales down.
     ///
     /// # Errors
     /// The state is malformed.

@@ -1,4 +1,4 @@
-//! The replicated state of the meta group: every stream and consumer there is (spec 08b §5).
+//! The replicated state of the meta group: every stream and consumer there is.
 //!
 //! Each change is returned as a [`Change`], which the layer above applies to this server's assets. During log
 //! replay after a start none are returned, since most are obsolete; [`recovered`] returns the net result.
@@ -12,8 +12,8 @@ use super::op::Op;
 use super::placement::Loads;
 use super::snapshot;
 use jetstream::config::{ConsumerConfig, StreamConfig};
-use jetstream::server::Catalogue;
-use jetstream::time::{DateTime, Timestamp};
+use jetstream::shard::CatalogView;
+use jetstream::util::time::{DateTime, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Why the stream cannot run on this server version, if it cannot (spec 08b §19).
+    /// Why the stream cannot run on this server version, if it cannot.
     pub fn offline_reason(&self) -> Option<String> {
         if let Some(reason) = self.assignment.stream.unsupported() {
             return Some(reason.to_owned());
@@ -346,7 +346,7 @@ impl Assignments {
     }
 }
 
-impl Catalogue for Assignments {
+impl CatalogView for Assignments {
     fn stream(&self, account: &str, name: &str) -> Option<&StreamConfig> {
         Some(&Assignments::stream(self, account, name)?.assignment.stream.config)
     }

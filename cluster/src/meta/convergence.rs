@@ -1,4 +1,4 @@
-//! Moves a group from its current peers to the desired ones, one step at a time (spec 10a §3 to §5).
+//! Moves a group from its current peers to the desired ones, one step at a time.
 //!
 //! The group's leader computes the [`next`] step: a RAFT membership change, or a [`Reconcile`] request to the meta
 //! leader, which answers with a new assignment ([`reconcile`]). Every request carries the id of the current desired
@@ -109,7 +109,7 @@ fn is_same_set(a: &[PeerId], b: &[PeerId]) -> bool {
     sorted(a) == sorted(b)
 }
 
-/// The meta leader's answer: what the group's assignment becomes, or `None` if nothing changes. `replicas` is
+/// The meta leader's reply: what the group's assignment becomes, or `None` if nothing changes. `replicas` is
 /// what the configuration says, `settled` that no consumer has to follow the stream any more, and `new_id`
 /// makes an id for the new desired state.
 pub fn reconcile(
@@ -222,7 +222,7 @@ pub struct View<'a> {
     /// The members of the meta group.
     pub servers: &'a [PeerId],
     /// How long ago a server was heard of.
-    pub heard: &'a dyn Fn(PeerId) -> Option<Duration>,
+    pub silence: &'a dyn Fn(PeerId) -> Option<Duration>,
     /// What the group belongs to.
     pub kind: Kind<'a>,
 }
@@ -240,7 +240,7 @@ pub enum Kind<'a> {
 pub enum Step {
     /// The group is as it should be.
     Done,
-    /// Something has to happen first: the type and text of `desired.status` (spec 10a §8).
+    /// Something has to happen first: the type and text of `desired.status`.
     Wait(&'static str, String),
     /// Take a snapshot of the state.
     Snapshot,
@@ -349,7 +349,7 @@ pub fn next(view: &View<'_>) -> Step {
     Step::Ask(Reconcile { meta_peers: Some(members), matches, ..view.ask(desired) })
 }
 
-/// The next step where a server of version 2.14 takes part, which knows no desired state (spec 10a §12). The
+/// The next step where a server of version 2.14 takes part, which knows no desired state. The
 /// members follow the assignment; if that lists more peers than replicas, the last ones stay.
 pub fn next_without_desired_state(view: &View<'_>) -> Step {
     let (peers, members) = (&view.group.peers, view.member_peers());
@@ -402,9 +402,9 @@ fn add_one(view: &View<'_>, desired: &Desired) -> Option<Step> {
         missing.filter(|peer| desired.peers.contains(peer) && view.member(*peer).is_none());
     let missing: Vec<PeerId> = missing.collect();
     let first = *missing.first()?;
-    let heard =
-        |peer: &PeerId| (view.heard)(*peer).filter(|ago| *ago < HEARD).map(|ago| (ago, *peer));
-    if let Some((_, peer)) = missing.iter().filter_map(heard).min() {
+    let silence =
+        |peer: &PeerId| (view.silence)(*peer).filter(|ago| *ago < HEARD).map(|ago| (ago, *peer));
+    if let Some((_, peer)) = missing.iter().filter_map(silence).min() {
         return Some(Step::Add(peer));
     }
     let there = view.members.iter().filter(|member| member.online).count();
@@ -490,7 +490,7 @@ mod tests {
                 is_changing: false,
                 has_snapshot: true,
                 servers: &[A, B, C, D],
-                heard: &|_| Some(Duration::ZERO),
+                silence: &|_| Some(Duration::ZERO),
                 kind: Kind::Stream(&[]),
             };
             match next(&view) {
@@ -578,7 +578,7 @@ mod tests {
                 is_changing: false,
                 has_snapshot: true,
                 servers: &[A, B],
-                heard: &|_| None,
+                silence: &|_| None,
                 kind: Kind::Stream(&[]),
             })
         };

@@ -1,4 +1,4 @@
-//! Which servers hold an asset, and which are to hold it (spec 08b §3.3, spec 10a §3).
+//! Which servers hold an asset, and which are to hold it.
 
 use super::Malformed;
 use super::json::{Fields, Object, Unknown};

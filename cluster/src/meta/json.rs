@@ -2,8 +2,8 @@
 
 use super::Malformed;
 use jetstream::gojson;
-use jetstream::time::DateTime;
-use parser::json_input::{Reader, check_next};
+use jetstream::util::time::DateTime;
+use parser::compat::json_read::{Reader, check_next};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

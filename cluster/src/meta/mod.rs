@@ -1,5 +1,4 @@
-//! The meta layer: which streams and consumers a cluster has, their configuration, and which servers hold them
-//! (spec 08b, spec 10a).
+//! The meta layer: which streams and consumers a cluster has, their configuration, and which servers hold them.
 //!
 //! One RAFT group replicates this state as a log of [`op`] operations. [`Assignments`] is the resulting state,
 //! [`nodes`] tracks the servers, [`placement`] chooses among them, [`planner`] computes new assignments, and

@@ -1,10 +1,10 @@
-//! The servers of JetStream's domain, as this server knows them (spec 08b §1).
+//! The servers of JetStream's domain, as this server knows them.
 
 use super::Malformed;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use jetstream::config::StorageType;
-use jetstream::time::{DateTime, Timestamp};
+use jetstream::util::time::{DateTime, Timestamp};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
 
-/// The id that a server of that name has in every group (spec 08a §1).
+/// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let hash = Sha256::digest(server_name.as_bytes());

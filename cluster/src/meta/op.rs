@@ -1,4 +1,4 @@
-//! The operations of the meta group's log (spec 08b §3).
+//! The operations of the meta group's log.
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, StreamAssignment};

@@ -1,9 +1,9 @@
-//! Which servers a stream goes to (spec 08b §13).
+//! Which servers a stream goes to.
 
 use super::nodes::{Node, Nodes};
 use crate::raft::types::PeerId;
 use jetstream::config::{StorageType, StreamConfig};
-use jetstream::random::Random;
+use jetstream::util::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -199,9 +199,9 @@ impl Choice<'_> {
         }
         let room = |(peer, node): &(PeerId, &Node)| self.available(*peer, node, wanted.storage);
         // Servers whose room differs by a few percent count as equal, or one of them would get every stream.
-        let most = found.iter().map(room).max().unwrap_or(0);
+        let max = found.iter().map(room).max().unwrap_or(0);
         found.sort_by_key(|found @ (peer, node)| {
-            (!node.online, (most - room(found)) / (most / 32).max(1), self.load(*peer).streams)
+            (!node.online, (max - room(found)) / (max / 32).max(1), self.load(*peer).streams)
         });
         if wanted.replicas > 1 {
             found.sort_by_key(|(peer, node)| (!node.online, self.load(*peer).replicated));
@@ -243,8 +243,8 @@ impl Choice<'_> {
     /// The prefix of tags that the stream's peers must not share. `None` if the placement itself requires such a tag.
     fn unique_prefix(&self, wanted: &Wanted<'_>) -> Option<&str> {
         let prefix = self.rules.unique_tag.as_str();
-        let asked = wanted.tags.iter().any(|tag| tag.to_lowercase().starts_with(prefix));
-        (!prefix.is_empty() && !asked).then_some(prefix)
+        let requested = wanted.tags.iter().any(|tag| tag.to_lowercase().starts_with(prefix));
+        (!prefix.is_empty() && !requested).then_some(prefix)
     }
 
     /// Of the servers that share a unique tag, keeps the first: `found` is sorted, so that is the best one.

@@ -1,5 +1,5 @@
 //! The meta leader's decisions about peers: where a new asset goes, and what an assignment becomes when a stream
-//! is scaled, moved or loses a peer (spec 08b §13, spec 10a §5, §6, §12).
+//! is scaled, moved or loses a peer.
 //!
 //! A change of peers is never made at once. The planner records the target as the group's *desired state*, and
 //! [`convergence`](super::convergence) gets there step by step.
@@ -10,9 +10,9 @@ use super::group::{Desired, Group, Origin};
 use super::op::Op;
 use super::placement::{Choice, NoPlace, Place, Wanted, shuffle};
 use crate::raft::types::PeerId;
-use jetstream::api_error::{ApiError, ErrorKind};
+use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
-use jetstream::random::Random;
+use jetstream::util::random::Random;
 
 /// Computes new assignments for the meta leader.
 pub struct Planner<'a> {
@@ -219,7 +219,7 @@ impl Planner<'_> {
     /// The group of a stream whose configuration becomes `config`. `destination` is set by a request to move.
     ///
     /// # Errors
-    /// When the change collides with one under way (spec 10a §6.1), or no servers suit it.
+    /// When the change collides with one under way, or no servers suit it.
     pub fn update_stream(
         &mut self,
         old: &StreamAssignment,
@@ -443,7 +443,7 @@ impl Planner<'_> {
     }
 
     /// Takes the servers of version 2.14 out of `group`, which scales `stream` down to one replica. Such a server
-    /// stops replicating as soon as the configuration says 1, while the others still count on it (spec 10a §12).
+    /// stops replicating as soon as the configuration says 1, while the others still count on it.
     /// The remaining peers then scale down step by step.
     ///
     /// # Errors
@@ -478,7 +478,7 @@ impl Planner<'_> {
     }
 
     /// Rewrites a desired state for servers of version 2.14, which know none: new peers are listed at once, and
-    /// peers that are to leave stand in front of those that stay (spec 08b §15).
+    /// peers that are to leave stand in front of those that stay.
     pub fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
         let Some(desired) = group.desired.take() else { return };
         let Desired { mut peers, cluster, preferred, scale_down, .. } = *desired;

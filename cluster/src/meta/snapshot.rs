@@ -1,9 +1,9 @@
-//! The snapshot of the meta group: all assignments there are (spec 08b §4).
+//! The snapshot of the meta group: all assignments there are.
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, Detail, StreamAssignment};
 use super::json::{Fields, array};
-use parser::json_input::{Reader, check_next};
+use parser::compat::json_read::{Reader, check_next};
 
 /// The longest snapshot that is unpacked, in bytes.
 const MAX_UNPACKED: u64 = 4 << 30;

@@ -20,7 +20,7 @@ pub enum Incoming {
     VoteRequest {
         /// The request.
         request: VoteRequest,
-        /// Where the answer goes.
+        /// Where the reply goes.
         reply: Inbox,
     },
     /// From [`Raft::vote_inbox`](super::Raft::vote_inbox).
@@ -29,14 +29,14 @@ pub enum Incoming {
     AppendEntry {
         /// The entry, with its bytes as received.
         record: Arc<Record>,
-        /// Where the answer goes.
+        /// Where the reply goes.
         reply: Option<Inbox>,
         /// The catch-up inbox it arrived on, if any.
         by: Option<Inbox>,
     },
     /// From [`Raft::append_inbox`](super::Raft::append_inbox).
     AppendEntryResponse {
-        /// The answer.
+        /// The reply.
         response: AppendEntryResponse,
         /// The follower's catch-up inbox, if it asks for missing entries.
         reply: Option<Inbox>,
@@ -83,7 +83,7 @@ pub enum Outgoing {
     VoteResponse {
         /// The inbox.
         to: Inbox,
-        /// The answer.
+        /// The reply.
         response: VoteResponse,
     },
     /// To `$NRG.AE.<group>`, or to the inbox of a member that catches up.
@@ -99,7 +99,7 @@ pub enum Outgoing {
     AppendEntryResponse {
         /// The inbox.
         to: Inbox,
-        /// The answer.
+        /// The reply.
         response: AppendEntryResponse,
         /// The catch-up inbox, if this member asks for missing entries.
         reply: Option<Inbox>,

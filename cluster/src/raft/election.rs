@@ -6,10 +6,10 @@
 use super::durable::{Durable, refuse};
 use super::effects::{Effects, Event, Notice, Outgoing, Time};
 use super::engine::{Raft, Role};
+use super::error::RaftError;
 use super::follower::Follower;
 use super::parameters::Safeguard;
 use super::quorum::{Outcome, Tally, Vote};
-use super::refused::Refused;
 use super::types::{HardState, Inbox, PeerId, Position, Term, VoteRequest, VoteResponse};
 
 /// A server outside the group campaigns once it has refused candidates for so many terms. One lost election does
@@ -56,22 +56,22 @@ impl Raft {
 
     /// Lowers the quorum for five minutes, for a group that has lost most of its members for good. Entries that
     /// only they had are lost. Returns the quorum before and after.
-    pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), Refused> {
+    pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), RaftError> {
         let before = self.quorum();
         if matches!(self.role, Role::Closed) {
-            return Err(Refused::Closed);
+            return Err(RaftError::Closed);
         }
         if quorum == 0 || quorum > before {
-            return Err(Refused::RescueQuorum);
+            return Err(RaftError::RescueQuorum);
         }
         if self.leader().is_some() {
-            return Err(Refused::LeaderKnown);
+            return Err(RaftError::LeaderKnown);
         }
         if self.observer || !self.members.contains(self.id) {
-            return Err(Refused::NotVoting);
+            return Err(RaftError::NotVoting);
         }
         if self.log.last() == Position::START {
-            return Err(Refused::EmptyLog);
+            return Err(RaftError::EmptyLog);
         }
         self.rescue = Some((quorum, now + self.parameters.rescue));
         self.campaign(now);
@@ -82,7 +82,7 @@ impl Raft {
     /// that needs every member's vote does not wait for theirs: an entry that the damaged members have lost, and
     /// only a dropped one had, is lost for good. The quorum stays as it is, unlike with [`Raft::evict`]. This holds until
     /// [`Raft::assign`] names them again.
-    pub fn note_dropped(&mut self, peers: &[PeerId]) {
+    pub fn record_dropped(&mut self, peers: &[PeerId]) {
         self.dropped = peers.to_vec();
     }
 
@@ -93,17 +93,17 @@ impl Raft {
         peers: &[PeerId],
         now: Time,
         effects: &mut Effects,
-    ) -> Result<Vec<PeerId>, Refused> {
+    ) -> Result<Vec<PeerId>, RaftError> {
         if !self.managed {
-            return Err(Refused::NotManaged);
+            return Err(RaftError::NotManaged);
         }
         if self.leader().is_some() {
-            return Err(Refused::NotLeaderless);
+            return Err(RaftError::NotLeaderless);
         }
         let voters = self.members.at(self.commit).peers;
         let others = |peer: &&PeerId| **peer != self.id && !peers.contains(peer);
         if voters.iter().filter(others).count() > voters.len() / 2 {
-            return Err(Refused::QuorumPossible);
+            return Err(RaftError::QuorumPossible);
         }
         let before = self.members.current().clone();
         let evicted: Vec<PeerId> = peers
@@ -113,7 +113,7 @@ impl Raft {
             .collect();
         if !evicted.is_empty() {
             self.members.evict(&evicted, self.id, self.commit);
-            self.note_removed(&before, now);
+            self.record_removed(&before, now);
             if let Some(recovery) = &mut self.recovery {
                 recovery.forget(&evicted);
             }

@@ -9,18 +9,18 @@ use bytes::Bytes;
 
 use super::effects::{Effects, Event, Incoming, Input, Notice, Time};
 use super::election::Candidate;
+use super::error::RaftError;
 use super::follower::Follower;
 use super::leader::Leader;
 use super::log_view::LogView;
 use super::members::Members;
 use super::parameters::{Config, Parameters, Safeguard};
 use super::recovery::Recovery;
-use super::refused::Refused;
 use super::types::{
     Condition, Damage, HardState, Inbox, Index, LogEvent, LogWrite, PeerId, PeerState, Position,
     Recovered, Snapshot, Term,
 };
-use jetstream::random::Random;
+use jetstream::util::random::Random;
 
 /// How far a message's term may be ahead of one's own. Elections raise it by one, seconds apart, so
 /// no group gets here; a corrupt message would, and would leave no terms for later elections.
@@ -183,7 +183,7 @@ impl Raft {
             Input::Message(message) => self.on_message(message, now, effects),
             Input::Log(LogEvent::Synced(write)) => {
                 let landed = self.log.synced(write);
-                for (inbox, last) in landed.answers {
+                for (inbox, last) in landed.responses {
                     self.confirm(inbox, last, effects);
                 }
                 if landed.hard_state {
@@ -224,14 +224,14 @@ impl Raft {
         index: Index,
         data: Bytes,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RaftError> {
         if matches!(self.role, Role::Closed) {
-            return Err(Refused::Closed);
+            return Err(RaftError::Closed);
         }
         if index > self.applied || index <= self.log.start().index {
-            return Err(Refused::NoSnapshot);
+            return Err(RaftError::NoSnapshot);
         }
-        let term = self.log.term_at(index).ok_or(Refused::NoSnapshot)?;
+        let term = self.log.term_at(index).ok_or(RaftError::NoSnapshot)?;
         let last = Position { term, index };
         let snapshot = Snapshot { last, peers: self.members.at(index), data };
         self.log.compact(Arc::new(snapshot), effects);
@@ -352,7 +352,7 @@ impl Raft {
     /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that was durable before:
     /// writes that were only in the journal may already have been confirmed. Damage that this member knows of is
     /// kept, because the failure may have kept it from the disk.
-    pub fn note_losses(&self, recovered: &mut Recovered) {
+    pub fn record_losses(&self, recovered: &mut Recovered) {
         let (last, hard_state) = self.log.promised();
         let votes_lost = recovered.hard_state.is_older_than(hard_state);
         let lost = (votes_lost || recovered.log.last() < last)
@@ -381,9 +381,9 @@ impl Raft {
     }
 
     /// When this member last heard from the leader that it follows.
-    pub fn leader_heard(&self) -> Option<Time> {
+    pub fn leader_seen(&self) -> Option<Time> {
         match &self.role {
-            Role::Follower(follower) => follower.leader_heard(),
+            Role::Follower(follower) => follower.leader_seen(),
             _ => None,
         }
     }
@@ -470,7 +470,7 @@ impl Raft {
     pub(super) fn adopt_term(&mut self, term: Term, now: Time, effects: &mut Effects) {
         debug_assert!(term > self.hard_state.term);
         self.become_follower(now, effects);
-        self.log.forget_answers();
+        self.log.forget_replies();
         self.set_hard_state(HardState { term, vote: None }, effects);
     }
 
@@ -528,7 +528,7 @@ impl Raft {
     }
 
     /// Records removed members, so that a late response does not add them again.
-    pub(super) fn note_removed(&mut self, before: &PeerState, now: Time) {
+    pub(super) fn record_removed(&mut self, before: &PeerState, now: Time) {
         let current = self.members.current();
         for peer in before.peers.iter().filter(|peer| !current.peers.contains(peer)) {
             self.removed.insert(*peer, now);

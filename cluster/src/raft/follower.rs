@@ -38,7 +38,7 @@ pub(super) struct Follower {
 struct KnownLeader {
     id: PeerId,
     reply: Inbox,
-    heard: Time,
+    last_seen: Time,
 }
 
 struct Ahead {
@@ -63,14 +63,15 @@ impl Follower {
         self.leader.as_ref().map(|leader| leader.id)
     }
 
-    pub(super) fn current(&self, now: Time, heard_within: Time) -> bool {
-        let heard = self.leader.as_ref().is_none_or(|leader| now <= leader.heard + heard_within);
+    pub(super) fn current(&self, now: Time, seen_within: Time) -> bool {
+        let last_seen =
+            self.leader.as_ref().is_none_or(|leader| now <= leader.last_seen + seen_within);
         let lacks = self.catch_up.is_some() || self.gap.is_some() || !self.ahead.is_empty();
-        heard && !lacks && !self.diverged
+        last_seen && !lacks && !self.diverged
     }
 
-    pub(super) fn leader_heard(&self) -> Option<Time> {
-        self.leader.as_ref().map(|leader| leader.heard)
+    pub(super) fn leader_seen(&self) -> Option<Time> {
+        self.leader.as_ref().map(|leader| leader.last_seen)
     }
 
     pub(super) fn is_catching_up(&self) -> bool {
@@ -156,7 +157,7 @@ impl Raft {
             return;
         }
         if term < self.hard_state.term || term == Term(0) {
-            // Also the answer to a damaged member's inquiry.
+            // Also the reply to a damaged member's inquiry.
             if let Some(to) = reply.filter(|_| !caught_up) {
                 let response = decline(self.seen(), self.id);
                 let follows = term == Term(0) && matches!(self.role, Role::Follower(_));
@@ -218,11 +219,11 @@ impl Raft {
             self.refusing_since = None;
             effects.events.push(Event::Leader(Some(id)));
         }
-        follower.leader = Some(KnownLeader { id, reply: reply.clone(), heard: now });
+        follower.leader = Some(KnownLeader { id, reply: reply.clone(), last_seen: now });
         if !self.transfer {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
         }
-        self.may_answer(id, now, effects)
+        self.may_reply(id, now, effects)
     }
 
     /// Handles an entry from the leader: appends it, finds it already in the log, or buffers it for later.
@@ -276,7 +277,7 @@ impl Raft {
         if caught_up {
             return;
         }
-        self.note_match(end);
+        self.record_match(end);
         if let Role::Follower(follower) = &mut self.role
             && follower.catch_up.as_ref().is_some_and(|catch_up| catch_up.target <= end)
         {
@@ -308,7 +309,7 @@ impl Raft {
         if record.entry.entries.iter().any(|entry| entry.kind.is_membership()) {
             let before = self.members.current().clone();
             self.members.stored(position.index, &record.entry.entries);
-            self.note_removed(&before, now);
+            self.record_removed(&before, now);
         }
         self.has_entries(now);
         let chosen = record.entry.entries.iter().any(|entry| {
@@ -327,7 +328,7 @@ impl Raft {
         effects.messages.push(Outgoing::AppendEntryResponse { to, response, reply: None });
     }
 
-    /// The answer to an inquiry: the current term and the last index, whatever that entry's term.
+    /// The reply to an inquiry: the current term and the last index, whatever that entry's term.
     fn seen(&self) -> Position {
         Position { term: self.hard_state.term, index: self.log.last().index }
     }
@@ -452,7 +453,7 @@ impl Raft {
         let before = self.members.current().clone();
         let snapshot = Arc::new(snapshot);
         self.members.replace(snapshot.peers.clone());
-        self.note_removed(&before, now);
+        self.record_removed(&before, now);
         self.log.install(snapshot.clone(), effects);
         self.commit = last.index;
         self.has_entries(now);

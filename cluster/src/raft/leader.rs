@@ -9,10 +9,10 @@ use bytes::Bytes;
 
 use super::effects::{Effects, Event, Notice, Outgoing, Time};
 use super::engine::{Raft, Role};
+use super::error::RaftError;
 use super::parameters::Safeguard;
 use super::quorum::common_to;
 use super::recovery::AS_FOLLOWER;
-use super::refused::Refused;
 use super::types::{
     AppendEntry, AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogRead,
     LogReadOutcome, PeerId, PeerState, Position, Record, Snapshot, Term,
@@ -29,7 +29,7 @@ pub(super) struct Leader {
     heartbeat_due: Time,
     quorum_due: Time,
     /// The current commit index has not been sent to the followers yet.
-    commit_untold: bool,
+    commit_unannounced: bool,
 }
 
 struct Progress {
@@ -37,7 +37,7 @@ struct Progress {
     matched: Index,
     /// The last index that the member has reported, in any term.
     reached: Index,
-    heard: Time,
+    last_seen: Time,
     sending: Option<Sending>,
 }
 
@@ -55,19 +55,19 @@ pub struct Replica {
     /// How many committed entries it lacks.
     pub lag: u64,
     /// When it was last heard from.
-    pub heard: Time,
+    pub last_seen: Time,
 }
 
 impl Leader {
     pub(super) fn deadline(&self) -> Time {
-        if self.commit_untold { Time::ZERO } else { self.heartbeat_due.min(self.quorum_due) }
+        if self.commit_unannounced { Time::ZERO } else { self.heartbeat_due.min(self.quorum_due) }
     }
 
     fn progress(&mut self, peer: PeerId, now: Time) -> &mut Progress {
         self.peers.entry(peer).or_insert(Progress {
             matched: Index(0),
             reached: Index(0),
-            heard: now,
+            last_seen: now,
             sending: None,
         })
     }
@@ -81,18 +81,18 @@ impl Raft {
         operations: impl IntoIterator<Item = Entry>,
         now: Time,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RaftError> {
         match &self.role {
             Role::Leader(leader) if leader.announced && term == self.hard_state.term => {}
-            Role::Closed => return Err(Refused::Closed),
-            _ => return Err(Refused::NotLeader),
+            Role::Closed => return Err(RaftError::Closed),
+            _ => return Err(RaftError::NotLeader),
         }
         let bound = self.parameters.overrun;
         let (last, commit, applied) = (self.log.last().index.0, self.commit.0, self.applied.0);
         if last - commit > bound || commit.saturating_sub(applied) > bound {
             effects.notice(Notice::Overrun);
             self.become_follower(now, effects);
-            return Err(Refused::NotLeader);
+            return Err(RaftError::NotLeader);
         }
         let (max_bytes, max_entries) = self.parameters.batch;
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -117,7 +117,7 @@ impl Raft {
         peer: PeerId,
         now: Time,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RaftError> {
         self.may_change_members()?;
         if !self.members.contains(peer) {
             self.append(vec![about(EntryKind::AddPeer, peer)], now, effects);
@@ -131,16 +131,16 @@ impl Raft {
         peer: PeerId,
         now: Time,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RaftError> {
         self.may_change_members()?;
         if !self.members.contains(peer) {
-            return Err(Refused::PeerNotFound);
+            return Err(RaftError::PeerNotFound);
         }
         if self.members.current().peers.len() <= 1 {
-            return Err(Refused::LastPeer);
+            return Err(RaftError::LastPeer);
         }
         if !self.managed && self.rescue.is_none() && !self.has_quorum_without(peer) {
-            return Err(Refused::MembershipChange);
+            return Err(RaftError::MembershipChange);
         }
         self.append(vec![about(EntryKind::RemovePeer, peer)], now, effects);
         Ok(())
@@ -164,9 +164,10 @@ impl Raft {
         preferred: Option<PeerId>,
         now: Time,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
-        let Role::Leader(leader) = &self.role else { return Err(Refused::NotLeader) };
-        let recent = |progress: &Progress| now <= progress.heard + 3 * self.parameters.heartbeat;
+    ) -> Result<(), RaftError> {
+        let Role::Leader(leader) = &self.role else { return Err(RaftError::NotLeader) };
+        let recent =
+            |progress: &Progress| now <= progress.last_seen + 3 * self.parameters.heartbeat;
         let members = leader.peers.iter().filter(|(peer, progress)| {
             **peer != self.id && self.members.contains(**peer) && recent(progress)
         });
@@ -186,7 +187,8 @@ impl Raft {
     /// steps down only much later, so that a stall of its followers costs no election.
     pub fn is_isolated_leader(&self, now: Time) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let is_recent = |progress: &Progress| now < progress.heard + 3 * self.parameters.heartbeat;
+        let is_recent =
+            |progress: &Progress| now < progress.last_seen + 3 * self.parameters.heartbeat;
         let members = &self.members.current().peers;
         let others = members.iter().filter(|peer| **peer != self.id);
         let silent = others.filter(|peer| !leader.peers.get(peer).is_some_and(is_recent));
@@ -199,7 +201,7 @@ impl Raft {
         let replica = |(peer, progress): (&PeerId, &Progress)| Replica {
             peer: *peer,
             lag: self.commit.0.saturating_sub(progress.reached.0),
-            heard: progress.heard,
+            last_seen: progress.last_seen,
         };
         leader.peers.iter().filter(|(peer, _)| **peer != self.id).map(replica).collect()
     }
@@ -212,7 +214,7 @@ impl Raft {
             peers: BTreeMap::new(),
             heartbeat_due: now,
             quorum_due: now + self.parameters.quorum_check,
-            commit_untold: false,
+            commit_unannounced: false,
         };
         let mut members = self.members.current().clone();
         for peer in &members.peers {
@@ -242,7 +244,7 @@ impl Raft {
         if record.entry.entries.iter().any(|entry| entry.kind.is_membership()) {
             let before = self.members.current().clone();
             self.members.stored(index, &record.entry.entries);
-            self.note_removed(&before, now);
+            self.record_removed(&before, now);
         }
         if !self.guards(Safeguard::EntriesAreSaved) {
             self.try_commit(now, effects);
@@ -264,7 +266,7 @@ impl Raft {
             reply: self.append_inbox.clone(),
         });
         if let Role::Leader(leader) = &mut self.role {
-            leader.commit_untold = false;
+            leader.commit_unannounced = false;
             leader.heartbeat_due = next_tick(now, self.parameters.heartbeat);
         }
         record
@@ -276,17 +278,20 @@ impl Raft {
         if leader.quorum_due <= now {
             let window = self.parameters.quorum_check;
             leader.quorum_due = now + window;
-            let heard = |peer: &&PeerId| {
+            let is_recent = |peer: &&PeerId| {
                 **peer == self.id
-                    || leader.peers.get(peer).is_some_and(|progress| now <= progress.heard + window)
+                    || leader
+                        .peers
+                        .get(peer)
+                        .is_some_and(|progress| now <= progress.last_seen + window)
             };
-            if self.members.current().peers.iter().filter(heard).count() < self.quorum() {
+            if self.members.current().peers.iter().filter(is_recent).count() < self.quorum() {
                 effects.notice(Notice::LostQuorum);
                 return self.become_follower(now, effects);
             }
         }
         let Role::Leader(leader) = &self.role else { return };
-        if leader.commit_untold || leader.heartbeat_due <= now {
+        if leader.commit_unannounced || leader.heartbeat_due <= now {
             self.broadcast(Vec::new(), now, effects);
         }
     }
@@ -322,7 +327,7 @@ impl Raft {
         let as_follower = reply == Some(AS_FOLLOWER);
         let reply = reply.filter(|_| !as_follower);
         if !success && reply.is_none() {
-            self.heard(peer, position, as_follower, now, effects);
+            self.record_peer_report(peer, position, as_follower, now, effects);
             if position.term > self.hard_state.term {
                 return self.adopt_term(position.term, now, effects);
             }
@@ -333,7 +338,7 @@ impl Raft {
             || (!self.guards(Safeguard::OnlyOwnTermCommits) && self.log.contains(position));
         let Role::Leader(leader) = &mut self.role else { return };
         let progress = leader.progress(peer, now);
-        progress.heard = now;
+        progress.last_seen = now;
         if success && position.index <= last.index {
             progress.reached = position.index;
             if counts && position.index > progress.matched {
@@ -349,19 +354,19 @@ impl Raft {
         // A late confirmation of an earlier term does not show that its sender still exists. Adding
         // a server that was removed and switched off would raise the quorum for nothing.
         if own_term || !success {
-            self.add_who_answered(peer, now, effects);
+            self.add_responder(peer, now, effects);
         }
     }
 
     /// In `_meta_`, adds a responding peer as a member, unless it was removed recently.
-    fn add_who_answered(&mut self, peer: PeerId, now: Time, effects: &mut Effects) {
+    fn add_responder(&mut self, peer: PeerId, now: Time, effects: &mut Effects) {
         let is_unknown = !self.admitted.is_empty() && !self.admitted.contains(&peer);
         if self.managed || self.members.contains(peer) || is_unknown {
             return;
         }
         let removed = self.removed.get(&peer);
         if removed.is_none_or(|at| *at + self.parameters.removed <= now) {
-            // Refused while another change is under way: the next answer tries again.
+            // Refused while another change is under way: the next reply tries again.
             let _refused = self.add_peer(peer, now, effects);
         }
     }
@@ -397,7 +402,7 @@ impl Raft {
         }
         self.commit_to(common, effects);
         if let Role::Leader(leader) = &mut self.role {
-            leader.commit_untold = true;
+            leader.commit_unannounced = true;
         }
         self.check_recovery(now, effects);
         if !self.members.contains(self.id) && !self.members.at(common).peers.contains(&self.id) {
@@ -483,13 +488,13 @@ impl Raft {
     /// One change at a time, and none before the leader has committed an entry of its own term: a
     /// change that an earlier leader left behind could otherwise have a majority that does not
     /// overlap.
-    fn may_change_members(&self) -> Result<(), Refused> {
-        let Role::Leader(leader) = &self.role else { return Err(Refused::NotLeader) };
+    fn may_change_members(&self) -> Result<(), RaftError> {
+        let Role::Leader(leader) = &self.role else { return Err(RaftError::NotLeader) };
         let settled = leader.first <= self.commit && !self.members.changed_after(self.commit);
         if settled || !self.guards(Safeguard::OneMembershipChange) {
             Ok(())
         } else {
-            Err(Refused::MembershipChange)
+            Err(RaftError::MembershipChange)
         }
     }
 

@@ -35,16 +35,16 @@ enum InFlight {
     Entry {
         position: Position,
         /// Where to send the confirmation.
-        answer: Option<Inbox>,
+        response: Option<Inbox>,
     },
     Snapshot(Position),
 }
 
 /// What a sync has made durable.
 #[derive(Default)]
-pub(super) struct Landed {
+pub(super) struct SyncResult {
     /// Confirmations to send.
-    pub(super) answers: Vec<(Inbox, Durable<Position>)>,
+    pub(super) responses: Vec<(Inbox, Durable<Position>)>,
     /// Whether term and vote became durable.
     pub(super) hard_state: bool,
     /// Whether the durable end of the log has moved.
@@ -150,11 +150,11 @@ impl LogView {
         self.in_flight.push_back((id, InFlight::HardState(hard_state)));
     }
 
-    /// Appends an entry at the end. `answer` gets the confirmation when the entry is durable.
+    /// Appends an entry at the end. `response` gets the confirmation when the entry is durable.
     pub(super) fn append(
         &mut self,
         record: Arc<Record>,
-        answer: Option<Inbox>,
+        response: Option<Inbox>,
         effects: &mut Effects,
     ) {
         let position = record.entry.position();
@@ -164,7 +164,7 @@ impl LogView {
         }
         self.last = position;
         let id = self.write(LogWrite::Append(record), effects);
-        self.in_flight.push_back((id, InFlight::Entry { position, answer }));
+        self.in_flight.push_back((id, InFlight::Entry { position, response }));
     }
 
     /// Removes the entries after `end`. Syncs in flight no longer confirm them: a late sync would otherwise confirm
@@ -210,23 +210,23 @@ impl LogView {
     }
 
     /// Records that all writes up to `id` are durable.
-    pub(super) fn synced(&mut self, id: WriteId) -> Landed {
-        let mut landed = Landed::default();
+    pub(super) fn synced(&mut self, id: WriteId) -> SyncResult {
+        let mut landed = SyncResult::default();
         while self.in_flight.front().is_some_and(|(write, _)| *write <= id) {
             match self.in_flight.pop_front() {
                 Some((_, InFlight::HardState(hard_state))) => {
                     self.durable_hard_state = hard_state;
                     landed.hard_state = true;
                 }
-                Some((_, InFlight::Entry { mut position, answer })) => {
+                Some((_, InFlight::Entry { mut position, response })) => {
                     if self.keeps_truncated {
                         let Some(term) = self.term_at(position.index) else { continue };
                         position.term = term;
                     }
                     self.durable_last = position;
                     landed.entries = true;
-                    if let Some(answer) = answer {
-                        landed.answers.push((answer, self.durable_last()));
+                    if let Some(response) = response {
+                        landed.responses.push((response, self.durable_last()));
                     }
                 }
                 Some((_, InFlight::Snapshot(last))) => {
@@ -240,10 +240,10 @@ impl LogView {
     }
 
     /// Drops the pending confirmations, because the leader has changed.
-    pub(super) fn forget_answers(&mut self) {
+    pub(super) fn forget_replies(&mut self) {
         for (_, write) in &mut self.in_flight {
-            if let InFlight::Entry { answer, .. } = write {
-                *answer = None;
+            if let InFlight::Entry { response, .. } = write {
+                *response = None;
             }
         }
     }
@@ -335,9 +335,9 @@ mod tests {
         log.append(entry(1, log.last()), Some(inbox.clone()), &mut Effects::default());
         log.truncate(Index(2), &mut Effects::default());
         log.append(entry(2, log.last()), Some(inbox), &mut Effects::default());
-        assert!(log.synced(WriteId(3)).answers.is_empty());
+        assert!(log.synced(WriteId(3)).responses.is_empty());
         assert_eq!(log.durable_last().get(), Position::new(1, 2));
         let landed = log.synced(WriteId(5));
-        assert_eq!(landed.answers.first().map(|(_, last)| last.get()), Some(Position::new(2, 3)));
+        assert_eq!(landed.responses.first().map(|(_, last)| last.get()), Some(Position::new(2, 3)));
     }
 }

@@ -1,4 +1,4 @@
-//! RAFT, compatible with the reference (spec 08a): the engine of a group member, its wire format and its storage.
+//! RAFT, compatible with the reference: the engine of a group member, its wire format and its storage.
 //!
 //! [`Raft`] is one member. Its driver owns the log ([`storage`]), the transport and the replicated state; the doc
 //! of the type gives the order of calls.
@@ -23,7 +23,7 @@
 //! they sync, so a power loss can lose entries that only they had.
 //!
 //! When a majority is damaged or permanently gone, the group waits, and [`Notice::WaitsFor`] names the missing
-//! members. An operator can remove them ([`Raft::note_dropped`], [`Raft::evict`]) or rescue the meta group
+//! members. An operator can remove them ([`Raft::record_dropped`], [`Raft::evict`]) or rescue the meta group
 //! ([`Raft::rescue`]).
 //!
 //! `_meta_` has no layer above that names its members, so it relies on the operator in two ways. New
@@ -37,6 +37,7 @@ mod durable;
 mod effects;
 mod election;
 mod engine;
+mod error;
 mod follower;
 mod leader;
 mod log_view;
@@ -44,7 +45,8 @@ mod members;
 mod parameters;
 mod quorum;
 mod recovery;
-mod refused;
+#[cfg(any(test, feature = "simulation"))]
+pub mod sim;
 pub mod storage;
 #[cfg(test)]
 mod tests;
@@ -53,6 +55,6 @@ pub mod wire;
 
 pub use effects::{Effects, Event, Incoming, Input, Notice, Outgoing, Time};
 pub use engine::{Raft, State};
+pub use error::RaftError;
 pub use leader::Replica;
 pub use parameters::{Config, Parameters, Safeguard};
-pub use refused::Refused;

@@ -1,4 +1,4 @@
-//! Timers and thresholds of a group (spec 08a §5), and its start configuration.
+//! Timers and thresholds of a group, and its start configuration.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ pub struct Parameters {
     pub vote_repeat: Duration,
     /// The longest interval between a leader's messages.
     pub heartbeat: Duration,
-    /// How often a leader checks whether it hears from a quorum; also how long an answer counts.
+    /// How often a leader checks whether it hears from a quorum; also how long a reply counts.
     pub quorum_check: Duration,
     /// How long an entry ahead of the log waits for the ones before it. The reference does not
     /// wait.

@@ -21,10 +21,10 @@
 //! A member that lost `tav.idx` has also forgotten its term and vote. If it confirmed an old leader's entries now,
 //! they could be committed in conflict with a later leader's. It confirms nothing until every other member has
 //! answered an inquiry, because any member it voted for reports that term or a later one. If a member is
-//! permanently gone, an operator has to remove it (spec 10a §6.4, or a rescue of the meta group).
+//! permanently gone, an operator has to remove it (or a rescue of the meta group).
 //!
 //! A new server in `_meta_` cannot tell an empty disk from a wiped one. It learns that it is new from the log: the
-//! entry that adds it comes after the leader's answer to its inquiry, so it cannot have voted before. To rule out a
+//! entry that adds it comes after the leader's reply to its inquiry, so it cannot have voted before. To rule out a
 //! stale leader, it also needs answers from a majority of the previous members.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ use super::types::{
     Record, Term, VoteRequest,
 };
 
-/// The reply subject of an answer to an inquiry from a member that does not lead its term, or no longer does.
+/// The reply subject of a reply to an inquiry from a member that does not lead its term, or no longer does.
 pub(super) const AS_FOLLOWER: Inbox = Inbox(Bytes::from_static(b"$NRG.F"));
 
 /// The recovery state of a damaged member.
@@ -48,8 +48,8 @@ pub(super) struct Recovery {
     damage: Damage,
     /// Leaders of later terms were elected after the damage.
     lost_term: Term,
-    /// Answers to inquiries.
-    heard: BTreeMap<PeerId, Heard>,
+    /// Replies to inquiries.
+    last_seen: BTreeMap<PeerId, PeerReport>,
     /// The members by assignment. The log may have lost the entry that added one.
     assigned: Vec<PeerId>,
     /// Members that `peers.idx` names and the log does not: the entries that added them are lost.
@@ -59,14 +59,14 @@ pub(super) struct Recovery {
     /// Everybody has answered, and nobody has an entry: the group is new.
     nothing_written: bool,
     /// The leader that was asked, so that a new one is asked at once.
-    asked: Option<(PeerId, Term)>,
+    requested: Option<(PeerId, Term)>,
     pub(super) inquiry_due: Time,
 }
 
 /// What another member has reported since the damage.
 #[derive(Clone, Copy)]
-struct Heard {
-    /// The first answer to an inquiry: the member's term and last index.
+struct PeerReport {
+    /// The first reply to an inquiry: the member's term and last index.
     first: Position,
     /// The latest one.
     latest: Position,
@@ -76,7 +76,7 @@ struct Heard {
     followed_in: Option<Term>,
 }
 
-impl Heard {
+impl PeerReport {
     /// Whether this member's log may have confirmed entries that one with `last` lacks.
     fn may_have_more_than(&self, last: Position) -> bool {
         match self.last.filter(|own| own.index == self.latest.index) {
@@ -98,10 +98,10 @@ impl Recovery {
             assigned,
             damage,
             lost_term,
-            heard: BTreeMap::new(),
+            last_seen: BTreeMap::new(),
             matched: None,
             nothing_written: false,
-            asked: None,
+            requested: None,
             inquiry_due: Time::ZERO,
         }
     }
@@ -113,7 +113,7 @@ impl Recovery {
         own: PeerId,
     ) -> impl Iterator<Item = PeerId> + 'a {
         let known = if self.assigned.is_empty() { &members.peers } else { &self.assigned };
-        let silent = move |peer: &&PeerId| **peer != own && !self.heard.contains_key(peer);
+        let silent = move |peer: &&PeerId| **peer != own && !self.last_seen.contains_key(peer);
         known.iter().filter(silent).copied()
     }
 
@@ -125,27 +125,27 @@ impl Recovery {
     /// have been for one of them.
     pub(super) fn forget(&mut self, removed: &[PeerId]) {
         self.assigned.retain(|peer| !removed.contains(peer));
-        for (_, heard) in self.heard.iter_mut().filter(|(peer, _)| removed.contains(peer)) {
-            (heard.latest.index, heard.last) = (Index(0), None);
+        for (_, last_seen) in self.last_seen.iter_mut().filter(|(peer, _)| removed.contains(peer)) {
+            (last_seen.latest.index, last_seen.last) = (Index(0), None);
         }
     }
 
-    /// The answers of the leader of `term`, unless it is known to have stopped leading.
-    fn heard_from_leader(&self, leader: Option<PeerId>, term: Term) -> Option<&Heard> {
-        self.heard.get(&leader?).filter(|heard| heard.followed_in < Some(term))
+    /// The replies of the leader of `term`, unless it is known to have stopped leading.
+    fn received_from_leader(&self, leader: Option<PeerId>, term: Term) -> Option<&PeerReport> {
+        self.last_seen.get(&leader?).filter(|last_seen| last_seen.followed_in < Some(term))
     }
 
-    fn heard_from(&self, members: &PeerState, own: PeerId) -> bool {
+    fn received_from(&self, members: &PeerState, own: PeerId) -> bool {
         let expected = if self.assigned.is_empty() { members.cluster_size as usize } else { 0 };
-        self.silent(members, own).next().is_none() && self.heard.len() + 1 >= expected
+        self.silent(members, own).next().is_none() && self.last_seen.len() + 1 >= expected
     }
 
     /// The highest term and the highest index that any member has reported.
     fn furthest(&self) -> Position {
-        let all = self.heard.values().map(|heard| heard.latest);
-        all.fold(Position::START, |furthest, heard| Position {
-            term: furthest.term.max(heard.term),
-            index: furthest.index.max(heard.index),
+        let all = self.last_seen.values().map(|last_seen| last_seen.latest);
+        all.fold(Position::START, |furthest, last_seen| Position {
+            term: furthest.term.max(last_seen.term),
+            index: furthest.index.max(last_seen.index),
         })
     }
 }
@@ -169,7 +169,7 @@ impl Raft {
         }
     }
 
-    /// The members whose answers a damaged member still needs. An operator has to remove any that are permanently gone.
+    /// The members whose replies a damaged member still needs. An operator has to remove any that are permanently gone.
     pub fn waits_for(&self) -> Vec<PeerId> {
         let Some(recovery) = &self.recovery else { return Vec::new() };
         let silent = recovery.silent(self.members.current(), self.id);
@@ -182,7 +182,9 @@ impl Raft {
         recovery: &'a Recovery,
     ) -> impl Iterator<Item = PeerId> + 'a {
         let lost = recovery.lost_members.iter().copied().filter(|_| recovery.assigned.is_empty());
-        lost.filter(|peer| !self.members.accounts_for(*peer) && !recovery.heard.contains_key(peer))
+        lost.filter(|peer| {
+            !self.members.accounts_for(*peer) && !recovery.last_seen.contains_key(peer)
+        })
     }
 
     /// Repeats a damaged member's inquiry because another server has connected.
@@ -212,8 +214,8 @@ impl Raft {
         effects.messages.push(Outgoing::AppendEntry { to: None, record, reply });
     }
 
-    /// Takes the answer to an inquiry.
-    pub(super) fn heard(
+    /// Takes the reply to an inquiry.
+    pub(super) fn record_peer_report(
         &mut self,
         peer: PeerId,
         position: Position,
@@ -222,38 +224,40 @@ impl Raft {
         effects: &mut Effects,
     ) {
         let Some(recovery) = &mut self.recovery else { return };
-        let first = Heard { first: position, latest: position, last: None, followed_in: None };
-        let heard = recovery.heard.entry(peer).or_insert(first);
-        heard.latest = position;
-        heard.followed_in = heard.followed_in.max(as_follower.then_some(position.term));
+        let first = PeerReport { first: position, latest: position, last: None, followed_in: None };
+        let last_seen = recovery.last_seen.entry(peer).or_insert(first);
+        last_seen.latest = position;
+        last_seen.followed_in = last_seen.followed_in.max(as_follower.then_some(position.term));
         self.check_recovery(now, effects);
         self.count_own_vote(now, effects);
     }
 
-    /// Whether this member may respond to `leader`. A member that may be new must get an answer to its inquiry
+    /// Whether this member may respond to `leader`. A member that may be new must get a reply to its inquiry
     /// first, because a response would make the leader add it.
-    pub(super) fn may_answer(&mut self, leader: PeerId, now: Time, effects: &mut Effects) -> bool {
+    pub(super) fn may_reply(&mut self, leader: PeerId, now: Time, effects: &mut Effects) -> bool {
         let (term, votes_lost) = (self.hard_state.term, self.votes_lost());
         let Some(recovery) = &mut self.recovery else { return true };
-        let heard = recovery.heard.get(&leader).is_some_and(|heard| heard.latest.term == term);
+        let last_seen =
+            recovery.last_seen.get(&leader).is_some_and(|last_seen| last_seen.latest.term == term);
         if (votes_lost || term <= recovery.lost_term)
-            && !heard
-            && recovery.asked != Some((leader, term))
+            && !last_seen
+            && recovery.requested != Some((leader, term))
         {
-            recovery.asked = Some((leader, term));
+            recovery.requested = Some((leader, term));
             self.inquire(now, effects);
         }
-        let known = self.recovery.as_ref().is_some_and(|known| known.heard.contains_key(&leader));
+        let known =
+            self.recovery.as_ref().is_some_and(|known| known.last_seen.contains_key(&leader));
         known || !votes_lost
     }
 
     /// Whether this member may vote for the candidate.
     pub(super) fn may_vote_for(&mut self, request: &VoteRequest) -> bool {
         let Some(recovery) = &mut self.recovery else { return true };
-        if let Some(heard) = recovery.heard.get_mut(&request.candidate)
-            && request.term > heard.first.term
+        if let Some(last_seen) = recovery.last_seen.get_mut(&request.candidate)
+            && request.term > last_seen.first.term
         {
-            heard.last = Some(request.last);
+            last_seen.last = Some(request.last);
         }
         self.is_best_log(request.last, &[request.candidate])
     }
@@ -264,14 +268,14 @@ impl Raft {
         let guarded = self.guards(Safeguard::DamagedVotersInquire)
             && self.guards(Safeguard::DamagedVotesAreEmpty);
         let Some(recovery) = self.recovery.as_ref().filter(|_| guarded) else { return true };
-        let mut others = recovery.heard.iter().filter(|(peer, _)| !not_better.contains(peer));
-        others.all(|(_, heard)| !heard.may_have_more_than(last))
-            && recovery.heard_from(self.members.current(), self.id)
+        let mut others = recovery.last_seen.iter().filter(|(peer, _)| !not_better.contains(peer));
+        others.all(|(_, last_seen)| !last_seen.may_have_more_than(last))
+            && recovery.received_from(self.members.current(), self.id)
             && self.silent_lost_members(recovery).next().is_none()
     }
 
     /// Notes up to where the log agrees with that of the leader.
-    pub(super) fn note_match(&mut self, index: Index) {
+    pub(super) fn record_match(&mut self, index: Index) {
         let term = self.hard_state.term;
         if let Some(recovery) = &mut self.recovery {
             recovery.matched = Some(Position { term, index });
@@ -293,11 +297,11 @@ impl Raft {
             Role::Follower(follower) => {
                 let term = self.hard_state.term;
                 let matched = recovery.matched.filter(|matched| matched.term == term);
-                let heard = recovery.heard_from_leader(follower.leader(), term);
-                let answered = heard.is_some_and(|heard| {
-                    heard.latest.term == term && heard.latest.index <= durable.index
+                let last_seen = recovery.received_from_leader(follower.leader(), term);
+                let replied = last_seen.is_some_and(|last_seen| {
+                    last_seen.latest.term == term && last_seen.latest.index <= durable.index
                 });
-                let fresh = term > recovery.lost_term || answered;
+                let fresh = term > recovery.lost_term || replied;
                 matched.is_some_and(|matched| matched.index <= durable.index)
                     && (fresh || !self.guards(Safeguard::SoundnessIsFresh))
                     && durable >= recovery.damage.mark
@@ -317,7 +321,7 @@ impl Raft {
         let furthest = recovery.furthest();
         // After a disk wipe, only the replicated log says who the members are.
         let everyone = self.log.last().index >= furthest.index
-            && recovery.heard_from(self.members.current(), self.id);
+            && recovery.received_from(self.members.current(), self.id);
         if !everyone && !self.joined_after_inquiry(recovery, furthest.term) {
             return;
         }
@@ -343,14 +347,15 @@ impl Raft {
     /// Whether the log shows that this member joined after its inquiry.
     fn joined_after_inquiry(&self, recovery: &Recovery, latest_term: Term) -> bool {
         let Some(added) = self.members.added_at(self.id) else { return false };
-        let Some(leader) = recovery.heard_from_leader(self.leader(), self.hard_state.term) else {
+        let Some(leader) = recovery.received_from_leader(self.leader(), self.hard_state.term)
+        else {
             return false;
         };
         let before = self.members.at(added.before()).peers;
-        let answered = before.iter().filter(|peer| recovery.heard.contains_key(peer)).count();
+        let replied = before.iter().filter(|peer| recovery.last_seen.contains_key(peer)).count();
         self.log.term_at(added) == Some(self.hard_state.term)
             && added > leader.first.index
             && latest_term <= self.hard_state.term
-            && answered > before.len() / 2
+            && replied > before.len() / 2
     }
 }

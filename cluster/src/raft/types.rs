@@ -40,7 +40,7 @@ pub struct Position {
     pub index: Index,
 }
 
-/// A member's id: eight characters made of its server's name (spec 08a §1).
+/// A member's id: eight characters made of its server's name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerId(pub [u8; 8]);
 
@@ -48,7 +48,7 @@ pub struct PeerId(pub [u8; 8]);
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Inbox(pub Bytes);
 
-/// A candidate asks for a vote (spec 08a §3.1).
+/// A candidate asks for a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteRequest {
     /// The term to be voted on.
@@ -59,7 +59,7 @@ pub struct VoteRequest {
     pub candidate: PeerId,
 }
 
-/// The answer to a [`VoteRequest`] (spec 08a §3.2).
+/// The reply to a [`VoteRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteResponse {
     /// The voter's term.
@@ -72,7 +72,7 @@ pub struct VoteResponse {
     pub empty: bool,
 }
 
-/// What an [`Entry`] holds (spec 08a §3.3).
+/// What an [`Entry`] holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
     /// An operation of the replicated state.
@@ -102,8 +102,7 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// What a leader sends to be appended: one place in the log, however many entries it holds (spec
-/// 08a §3.3). Without entries it is a heartbeat and is never stored.
+/// What a leader sends to be appended: one place in the log, however many entries it holds. Without entries it is a heartbeat and is never stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendEntry {
     /// The leader. Eight zero bytes on the wire stand for `None`.
@@ -121,7 +120,7 @@ pub struct AppendEntry {
     pub sender_term: Term,
 }
 
-/// The answer to an [`AppendEntry`] (spec 08a §3.4).
+/// The reply to an [`AppendEntry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendEntryResponse {
     /// Term and index of the responder's last synced entry; the responder's own term if it has seen
@@ -134,7 +133,7 @@ pub struct AppendEntryResponse {
     pub success: bool,
 }
 
-/// The members of a group as `peers.idx`, snapshots and entries hold them (spec 08a §3.5).
+/// The members of a group as `peers.idx`, snapshots and entries hold them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerState {
     /// How many members there are to be. Greater than the number of `peers` until all are known.
@@ -174,7 +173,7 @@ pub struct Record {
     pub(super) encoded: OnceLock<Bytes>,
 }
 
-/// Whether a member still has all that it ever confirmed and promised (CLUSTER.md §2, "damaged is
+/// Whether a member still has all that it ever confirmed and promised ("damaged is
 /// not short").
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
@@ -227,7 +226,7 @@ pub enum LogEvent {
     Synced(WriteId),
     /// The log has failed and accepts no more writes.
     Failed(String),
-    /// The answer to a [`LogRead`].
+    /// The reply to a [`LogRead`].
     Read(LogReadOutcome),
 }
 
@@ -241,11 +240,11 @@ pub struct LogRead {
     pub from: Index,
     /// The last entry wanted.
     pub through: Index,
-    /// Where to stop: the entry that reaches this many bytes is the last one of the answer.
+    /// Where to stop: the entry that reaches this many bytes is the last one of the reply.
     pub max_bytes: usize,
 }
 
-/// The answer to a [`LogRead`].
+/// The reply to a [`LogRead`].
 #[derive(Clone, Debug)]
 pub struct LogReadOutcome {
     /// What was asked for.
@@ -407,7 +406,7 @@ impl Record {
 impl Recovered {
     /// An empty directory. `was_member`: the group has run with this member before, so its files
     /// are lost; `false` for a group that is being created. Where nobody can tell (`_meta_`), the
-    /// answer is `true`.
+    /// reply is `true`.
     pub fn nothing(peers: PeerState, was_member: bool) -> Recovered {
         let lost = Damage { mark: Position::START, votes_lost: true };
         let condition = if was_member { Condition::Damaged(lost) } else { Condition::Sound };

@@ -1,5 +1,4 @@
-//! RAFT's messages, entries, members and snapshots as bytes, exactly as the reference writes them
-//! (spec 08a §3, §4). All numbers are little-endian.
+//! RAFT's messages, entries, members and snapshots as bytes, exactly as the reference writes them. All numbers are little-endian.
 //!
 //! ```text
 //! vote request   0 term · 8 last term · 16 last index · 24 candidate                           32 bytes
@@ -18,7 +17,7 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes};
-use jetstream::varint::{put_uvarint, take_uvarint, uvarint_len};
+use jetstream::util::varint::{put_uvarint, take_uvarint, uvarint_len};
 
 use super::types::{
     AppendEntry, AppendEntryResponse, Entry, EntryKind, HardState, Index, PeerId, PeerState,
@@ -29,11 +28,11 @@ use super::types::{
 pub const VOTE_REQUEST_LEN: usize = 32;
 /// Bytes of a vote response.
 pub const VOTE_RESPONSE_LEN: usize = 17;
-/// Bytes of an answer to an append entry.
+/// Bytes of a reply to an append entry.
 pub const APPEND_ENTRY_RESPONSE_LEN: usize = 25;
 /// Bytes of an append entry before its entries.
 pub const APPEND_ENTRY_BASE_LEN: usize = 42;
-/// The most entries that an append entry can hold.
+/// The maximum number of entries that an append entry can hold.
 pub const MAX_ENTRIES: usize = u16::MAX as usize;
 /// The longest data of one entry: the reference refuses more.
 pub const MAX_ENTRY_DATA: usize = i32::MAX as usize;

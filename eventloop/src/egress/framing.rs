@@ -55,7 +55,7 @@ impl Egress {
         let Some(direct_writes) = &mut q.direct_writes else { return Some(Unwritten::default()) };
         direct_writes.framer = None;
         if q.writing {
-            q.flush_noted = false;
+            q.flush_recorded = false;
             q.writable_hint = true;
             return None;
         }
@@ -112,8 +112,8 @@ impl Egress {
         }
         self.wake_waiters(&mut q, pending);
         let is_owner_waiting = std::mem::take(&mut q.writable_hint);
-        if (pending > 0 || is_owner_waiting) && !std::mem::replace(&mut q.flush_noted, true) {
-            self.owner.note(Note::Flush(self.token));
+        if (pending > 0 || is_owner_waiting) && !std::mem::replace(&mut q.flush_recorded, true) {
+            self.owner.record(Note::Flush(self.token));
         }
         if pending == 0 { HandOver::Written } else { self.check_limit(&mut q, pending) }
     }

@@ -8,34 +8,34 @@
 //! [`HOLD_ABOVE_BYTES`](crate::HOLD_ABOVE_BYTES) pending, the connection whose bytes caused it is
 //! *held*: not read until the destination has drained, for [`HOLD_TICKS`] at most. A destination
 //! that drains too slowly for that is not waited for again (its own limits deal with it), so that
-//! one slow reader cannot throttle a publisher. A queue of this process ([`Intake`](crate::Intake))
+//! one slow reader cannot throttle a publisher. A queue of this process ([`BatchSink`](crate::BatchSink))
 //! that is full is waited for without such a limit: the connections that staged something for it
 //! since the last hand-over are held until it has room.
 
-mod closing;
+mod accept;
+mod backpressure;
+mod close;
 mod detached;
-mod holding;
-mod listening;
-mod reading;
+mod read;
 mod service;
 #[cfg(test)]
 mod tests;
 mod turn;
-mod writing;
+mod write;
 
 pub use service::{Cause, DeadlineAction, ListenerId, Service, Stall, Taken};
 pub use turn::{Input, Io};
 
 use crate::Token;
 use crate::egress::{Egress, Limits};
-use crate::intake::IntakeId;
 use crate::layer::Layers;
 use crate::mailbox::{Mailbox, Note, Sender};
+use crate::sink::SinkId;
 use crate::stage::Stager;
 use crate::timer::TimerWheel;
 use crate::tls::{Tls, TlsBuffers};
-use holding::Held;
-use listening::Listener;
+use accept::Listener;
+use backpressure::Held;
 use mio::event::Source;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Registry};
@@ -101,7 +101,7 @@ struct Entry<C> {
     /// The peer takes no output any more.
     write_closed: bool,
     held: Option<Box<Held>>,
-    /// Not read until the state machine resumes: it waits for an answer from another thread.
+    /// Not read until the state machine resumes: it waits for a reply from another thread.
     paused: bool,
     /// After a wide fan-out, the connection is not read until `Core::flushed` reaches this count.
     fans_out_until: u64,
@@ -150,7 +150,7 @@ pub struct Core<S: Service> {
     /// The number of entries taken from `to_flush` since the start.
     flushed: u64,
     /// Connections that staged something for a queue of this process since the last hand-over, with that queue.
-    fillers: Vec<(Token, IntakeId)>,
+    fillers: Vec<(Token, SinkId)>,
     listeners: Vec<Option<Listener>>,
     /// File descriptors from this number up are reserved for other uses than connections.
     kept_from: RawFd,
@@ -358,7 +358,7 @@ impl<S: Service> Core<S> {
             (io.close, std::mem::take(&mut io.arm), std::mem::take(&mut io.hand_over));
         let (tls, elsewhere, pause) = (io.start_tls.take(), io.tls_elsewhere, io.pause);
         let is_layered = io.is_layered;
-        self.fillers.extend(self.stager.take_touched_intakes().map(|intake| (token, intake)));
+        self.fillers.extend(self.stager.take_touched_intakes().map(|sink| (token, sink)));
         if !self.stager.to_flush_later.is_empty() {
             self.to_flush.extend(self.stager.to_flush_later.drain(..));
             let until = self.flushed + self.to_flush.len() as u64;

@@ -113,7 +113,7 @@ pub trait Service: Sized {
         progress: bool,
     ) -> DeadlineAction;
     /// This connection's bytes filled `destination` past three quarters of its limit, and it is
-    /// held back for that (spec 01 §8.3).
+    /// held back for that.
     fn stalled(&mut self, conn: &mut Self::Conn, destination: &Arc<Egress>);
     /// A connection that was stalled is read again.
     fn unstalled(&mut self, conn: &mut Self::Conn, stall: Stall) {
@@ -126,7 +126,7 @@ pub trait Service: Sized {
     /// Whether that connection is held back for destinations that it fills.
     fn holds_producer(&self, conn: &Self::Conn) -> bool;
     /// Whether that connection carries the traffic of many unrelated producers. A full intake pauses it only if
-    /// [`Intake::pauses_shared_connections`](crate::Intake::pauses_shared_connections) says so.
+    /// [`BatchSink::pauses_shared_connections`](crate::BatchSink::pauses_shared_connections) says so.
     fn is_shared(&self, conn: &Self::Conn) -> bool {
         let _ = conn;
         false

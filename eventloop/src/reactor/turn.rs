@@ -2,7 +2,7 @@
 
 use super::KIND_WRITE_DEADLINE;
 use crate::egress::{Egress, Framer, HOLD_ABOVE_BYTES, HandOver, WriteMode};
-use crate::layer::{Farewell, Layer, Layers};
+use crate::layer::{CloseReason, Layer, Layers};
 use crate::pool::Block;
 use crate::stage::{STAGING_BUDGET_BYTES, Stager};
 use crate::tls::TlsSession;
@@ -23,11 +23,11 @@ const TURN_CHECK_BYTES: usize = 64 * 1024;
 /// Bytes that arrived, behind what was carried over.
 pub struct Input<'a> {
     pub(super) bytes: &'a [u8],
-    pub(super) source: Source_<'a>,
+    pub(super) source: InputSource<'a>,
     pub(super) shared: Option<Bytes>,
 }
 
-pub(super) enum Source_<'a> {
+pub(super) enum InputSource<'a> {
     Block(&'a Block),
     Carried,
 }
@@ -35,7 +35,7 @@ pub(super) enum Source_<'a> {
 impl<'a> Input<'a> {
     /// Bytes that did not come from the socket: one state machine has translated them for another.
     pub fn of(bytes: &'a Bytes) -> Input<'a> {
-        Input { bytes, source: Source_::Carried, shared: Some(bytes.clone()) }
+        Input { bytes, source: InputSource::Carried, shared: Some(bytes.clone()) }
     }
 
     /// The bytes.
@@ -46,9 +46,9 @@ impl<'a> Input<'a> {
     /// A refcounted slice of the bytes: nothing is copied.
     pub fn slice(&mut self, start: usize, len: usize) -> Bytes {
         let shared = self.shared.get_or_insert_with(|| match self.source {
-            Source_::Block(block) => block.share(),
+            InputSource::Block(block) => block.share(),
             // Not reached: carried input is always created with `shared` set.
-            Source_::Carried => Bytes::copy_from_slice(self.bytes),
+            InputSource::Carried => Bytes::copy_from_slice(self.bytes),
         });
         shared.slice(start..start + len)
     }
@@ -65,7 +65,7 @@ pub struct Io<'a> {
     pub(super) layers: &'a mut Option<Box<Layers>>,
     /// A layer was added and may have output.
     pub(super) is_layered: bool,
-    pub(super) farewell: Farewell,
+    pub(super) close_reason: CloseReason,
     pub(super) close: Option<bool>,
     pub(super) arm: SmallVec<[(u8, u64); 2]>,
     pub(super) start_tls: Option<TlsSession>,
@@ -117,7 +117,7 @@ impl<'a> Io<'a> {
             socket,
             layers,
             is_layered: false,
-            farewell: Farewell::default(),
+            close_reason: CloseReason::default(),
             close: None,
             arm: SmallVec::new(),
             start_tls: None,
@@ -196,8 +196,8 @@ impl<'a> Io<'a> {
     }
 
     /// Sets the close message that the layers send if the connection closes with a flush.
-    pub fn set_farewell(&mut self, farewell: Farewell) {
-        self.farewell = farewell;
+    pub fn set_farewell(&mut self, close_reason: CloseReason) {
+        self.close_reason = close_reason;
     }
 
     /// Whether TLS begins after this call: the bytes that follow are not for the state machine.
@@ -205,8 +205,8 @@ impl<'a> Io<'a> {
         self.start_tls.is_some()
     }
 
-    /// Stops reading the connection after this call: its state machine cannot go on before an
-    /// answer comes from another thread. Bytes that were not used are kept; timers still fire.
+    /// Stops reading the connection after this call: its state machine cannot go on before a
+    /// reply comes from another thread. Bytes that were not used are kept; timers still fire.
     pub fn pause(&mut self) {
         self.pause = Some(true);
     }

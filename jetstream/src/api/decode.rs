@@ -1,13 +1,13 @@
-//! Decoding the JSON of requests as the reference does (spec 07c §C1.4).
+//! Decoding the JSON of requests as the reference does.
 //!
 //! A [`Shape`] tells what a request may hold. The text is checked and brought into the form that
 //! the types of this crate read: names as they are spelled here, unknown fields and `null` taken
 //! out, the last of several duplicates kept. Errors have the reference's words, and the first one
 //! counts.
 
-use crate::steps;
-use parser::json_input::{Reader, check_next};
-use parser::quote::quote;
+use crate::util::work_counter;
+use parser::compat::json_read::{Reader, check_next};
+use parser::compat::quote::quote;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -92,7 +92,7 @@ pub fn decode<T: DeserializeOwned>(
     object: &'static Object,
     strict: bool,
 ) -> Result<T, String> {
-    steps::count(json.len());
+    work_counter::count(json.len());
     let mut taken = Map::new();
     let mut at = 0;
     while json.get(at..).is_some_and(|rest| !rest.trim_ascii().is_empty()) {
@@ -110,7 +110,7 @@ pub fn decode<T: DeserializeOwned>(
             "object" => walk.object(&mut reader, object, "", &mut taken),
             found => {
                 let name = object.name;
-                walk.note(format!(
+                walk.record(format!(
                     "json: cannot unmarshal {found} into Go value of type server.{name}"
                 ));
             }
@@ -147,13 +147,13 @@ struct Walk {
 }
 
 impl Walk {
-    fn note(&mut self, error: String) {
+    fn record(&mut self, error: String) {
         self.first.get_or_insert(error);
     }
 
     fn wrong(&mut self, found: &str, object: &Object, path: &str, wanted: &str) {
         let name = object.name;
-        self.note(format!(
+        self.record(format!(
             "json: cannot unmarshal {found} into Go struct field {name}.{path} of type {wanted}"
         ));
     }
@@ -171,7 +171,7 @@ impl Walk {
             }
             let Some((name, shape, within)) = find(object, key) else {
                 if self.strict {
-                    self.note(format!("json: unknown field {}", quote(key.as_bytes())));
+                    self.record(format!("json: unknown field {}", quote(key.as_bytes())));
                 }
                 return reader.skip();
             };
@@ -302,7 +302,7 @@ impl Walk {
             return None;
         }
         let text = reader.text();
-        if crate::time::DateTime::parse(&text).is_ok() {
+        if crate::util::time::DateTime::parse(&text).is_ok() {
             return Some(Value::String(text));
         }
         let quoted = quote(text.as_bytes());

@@ -1,7 +1,7 @@
 //! Size limits of API requests and of list responses (docs/limits.md).
 
 use super::responses::Page;
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::stream::config::MAX_COMPARED_SUBJECT_BYTES;
 use serde::Serialize;
 

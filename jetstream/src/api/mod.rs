@@ -1,9 +1,11 @@
-//! The JetStream API as bytes: subjects, requests, answers (spec 07c).
+//! The JetStream API as bytes: subjects, requests, answers.
 //!
 //! Nothing here acts: [`subjects`] tells what is asked for, [`decode`] and [`shapes`] read
-//! requests, [`requests`] and [`responses`] are their types. Who acts is [`crate::server`].
+//! requests, [`requests`] and [`responses`] are their types. Who acts is [`crate::shard`].
 
 pub mod decode;
+pub mod error;
+pub mod level;
 pub mod limits;
 pub mod requests;
 pub mod responses;

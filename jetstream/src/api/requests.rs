@@ -1,7 +1,7 @@
 //! Requests of the API as they are acted upon.
 
 use crate::config::{ConsumerConfig, Placement, StreamConfig};
-use crate::time::DateTime;
+use crate::util::time::DateTime;
 use serde::Deserialize;
 
 /// A stream to create or update.

@@ -1,21 +1,21 @@
-//! Answers of the API; the order of fields is that of the JSON (spec 07c §C1.5).
+//! Answers of the API; the order of fields is that of the JSON.
 
-use crate::api_error::ApiError;
+use crate::api::error::ApiError;
 use crate::config::{Placement, RetentionPolicy, StreamConfig};
 use crate::gojson;
-use crate::time::Timestamp;
 use crate::types::StreamState;
+use crate::util::time::Timestamp;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// The most names on a page.
+/// The maximum number of names on a page.
 pub const NAMES_LIMIT: usize = 1024;
-/// The most streams or consumers on a page.
+/// The maximum number of streams or consumers on a page.
 pub const LIST_LIMIT: usize = 256;
-/// The most subjects on a page of a stream's state.
+/// The maximum number of subjects on a page of a stream's state.
 pub const SUBJECTS_LIMIT: usize = 100_000;
 
-/// An answer: its type, an error if there is one, and what belongs to the request.
+/// A reply: its type, an error if there is one, and what belongs to the request.
 #[derive(Debug, Serialize)]
 pub struct Response<T: Serialize> {
     /// What it answers to.
@@ -39,7 +39,7 @@ impl<T: Serialize> Response<T> {
 
 /// Nothing besides the type.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Nothing {}
+pub struct EmptyBody {}
 
 /// Whether it was done; only said when it was.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -182,7 +182,7 @@ pub struct ClusterInfo {
     pub desired: Option<Box<DesiredInfo>>,
 }
 
-/// The peers that an asset is on its way to (spec 10a §8).
+/// The peers that an asset is on its way to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DesiredInfo {
     /// Their cluster.
@@ -333,7 +333,7 @@ pub struct Paused {
     /// Whether it rests.
     pub paused: bool,
     /// Until when.
-    pub pause_until: crate::time::DateTime,
+    pub pause_until: crate::util::time::DateTime,
     /// For how long, in nanoseconds.
     #[serde(skip_serializing_if = "is_zero")]
     pub pause_remaining: i64,

@@ -1,4 +1,4 @@
-//! The fields of every request (spec 07a §A2, 07b §B1.1, 07c §C2 to §C6).
+//! The fields of every request.
 
 use super::decode::{Object, Shape, Unknown, int64};
 

@@ -1,4 +1,4 @@
-//! What an API subject asks for (spec 07c §C2 to §C6).
+//! What an API subject asks for.
 
 /// What all API subjects start with.
 pub const PREFIX: &str = "$JS.API.";
@@ -144,7 +144,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The `type` of its answer.
+    /// The `type` of its reply.
     pub fn response_type(&self) -> String {
         format!("{TYPE_PREFIX}{}", self.response_suffix())
     }

@@ -1,4 +1,4 @@
-//! Backups of streams in the format of the reference since 2.15 (spec 10b §4).
+//! Backups of streams in the format of the reference since 2.15.
 //!
 //! A backup is an S2 stream of entries: the stream's state, its consumers, its messages, and an end mark.
 //! [`BackupWriter`] encodes a point-in-time view of a stream; [`BackupReader`] decodes a backup that arrives in
@@ -9,21 +9,21 @@
 //! those where they were.
 
 mod entry;
-mod forms;
-mod reading;
-mod writing;
+mod manifest;
+mod reader;
+mod writer;
 
 #[cfg(test)]
 mod tests;
 
 pub use entry::{BackupError, EntryHeader, MAGIC};
-pub use forms::{BackupState, ConsumerBackup, read_consumer_state};
-pub use reading::{BackupItem, BackupMessage, BackupReader, MessageLimits};
-pub use writing::BackupWriter;
+pub use manifest::{BackupState, ConsumerBackup, read_consumer_state};
+pub use reader::{BackupItem, BackupMessage, BackupReader, MessageLimits};
+pub use writer::BackupWriter;
 
-use crate::error::StoreResult;
-use crate::message::StoredMessage;
-use crate::positions::ExportedPositions;
+use crate::store::error::StoreResult;
+use crate::store::message::StoredMessage;
+use crate::store::source_positions::ExportedPositions;
 use crate::types::StreamState;
 
 /// A point-in-time view of a store's messages, read in order while the store keeps changing.

@@ -1,9 +1,9 @@
 use super::*;
 use crate::config::ConsumerConfig;
-use crate::consumer::state::{ConsumerState, PendingDelivery};
-use crate::filestore::compression::{StreamDecoder, StreamEncoder};
-use crate::time::Timestamp;
+use crate::consumer::store::state::{ConsumerState, PendingDelivery};
+use crate::store::file::compression::{StreamDecoder, StreamEncoder};
 use crate::types::{SequencePair, StreamState};
+use crate::util::time::Timestamp;
 use std::collections::VecDeque;
 use std::io::Read;
 

@@ -1,398 +1,730 @@
-//! A consumer's persistent state: delivered sequences, ack floor and pending messages.
+//! The consumer engine: delivery, acknowledgement and redelivery.
 //!
-//! Spec 06 §10. [`state`] holds the rules, [`codec`] the form of `o.dat` and of snapshots,
-//! [`files`] the consumer's directory. [`ConsumerStore`] ties them together for its driver, the
-//! consumer: it has no clock and no thread.
+//! A [`Consumer`] is a plain struct beside the [`Store`] of its stream. It has no clock, thread or connection: it
+//! takes events and returns [`ConsumerEffect`]s. Its driver
 //!
-//! With files, changes are written by [`ConsumerStore::tick`], which is due at
-//! [`ConsumerStore::next_deadline`]: at once after the first change, then no sooner than a tenth
-//! of a second after the last write. An explicitly set position ([`ConsumerStore::set_starting`],
-//! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new durable consumer are
-//! due at once, and their API responses wait for [`ConsumerStore::is_written`].
+//! 1. creates it with [`Consumer::new`] from a checked configuration ([`config`]) and a [`ConsumerStore`], and
+//!    reports every message its stream stores ([`Consumer::stored`], for consumers whose filters match:
+//!    [`FilterIndex`] finds them) and removes ([`Consumer::removed`], [`Consumer::removed_many`],
+//!    [`Consumer::purged`]);
+//! 2. passes on client requests ([`Consumer::ack`], [`Consumer::pull`], [`Consumer::flow_control_reply`],
+//!    [`Consumer::reset`]) and configuration changes;
+//! 3. calls [`Consumer::deliver`] while [`Consumer::is_ready`], giving each consumer of a stream a
+//!    budget in turn;
+//! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then [`Consumer::start_write`], and
+//!    [`Consumer::end_write`] once the write job has run;
+//! 5. drains [`Consumer::poll_effect`] after every one of these calls.
+//!
+//! A [`Turn`] supplies the external state: the stream's store, the time, and subscription interest.
+//!
+//! An idle consumer costs no time and little memory: optional state is allocated on demand, and empty queues free
+//! their buffers.
+//!
+//! Every change that must be persisted or replicated goes through [`Consumer::record_delivered`] and
+//! [`Consumer::record_acked`]. Without replicas, these update the consumer's store at once.
 
-pub mod codec;
-pub mod files;
-pub mod paged_map;
-pub mod pending_map;
-pub mod state;
+pub mod advisory;
+mod clock;
+pub mod config;
+pub mod effect;
+pub mod index;
+pub mod info;
+pub mod pull_request;
+pub mod store;
+pub mod subjects;
 
-use crate::clock::ClockStep;
-use crate::config::ConsumerConfig;
-use crate::disk::{DiskJob, is_file_name};
-use crate::error::{StoreError, StoreResult};
-use crate::time::{DateTime, Timestamp};
-use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
-use files::{ConsumerDirectory, ConsumerFiles};
-use state::{ConsumerState, PendingDelivery};
+mod ack_all;
+mod ack_replies;
+mod acks;
+mod dead_letters;
+mod delivery;
+mod flow_control;
+mod lifetime;
+mod num_pending;
+mod pacing;
+mod pending;
+mod pending_scan;
+mod priority;
+mod progress;
+mod pull;
+mod push;
+mod redelivery;
+mod replicated;
+pub mod reset;
+mod retention;
+mod slow_read;
+mod start;
+mod stream_changes;
+mod subject_order;
+mod update;
+mod wait_queue;
+
+#[cfg(test)]
+mod tests;
+
+use crate::config::{ConsumerConfig, PriorityPolicy, ReplayPolicy, RetentionPolicy, StreamConfig};
+use crate::consumer::store::ConsumerStore;
+use crate::disk::DiskJob;
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::filter::SubjectFilter;
+use crate::types::{ConsumerSequence, StreamSequence};
+use crate::util::random::Random;
+use crate::util::time::{DateTime, Timestamp};
+use ack_replies::Confirmations;
+use advisory::{Advisory, Event};
+use bytes::Bytes;
+use dead_letters::DeadLetters;
+use flow_control::FlowControl;
+use pacing::Pacing;
+use pending_scan::Pass;
+use progress::Progress;
+use redelivery::RedeliveryQueue;
+use replicated::CommittedState;
+use slow_read::Reading;
+pub use slow_read::SlowRead;
+use start::SkipList;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use subject_order::{IndexState, SubjectOrder};
+use thin_vec::ThinVec;
+use wait_queue::WaitingQueue;
 
-/// Least time between two writes of the state.
-const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+pub use ack_all::Acknowledged;
+pub use dead_letters::DeadLetter;
+pub use delivery::{Budget, Delivered};
+pub use effect::{ConsumerEffect, Delivery};
+pub use index::FilterIndex;
+pub use info::ConsumerInfo;
+pub use num_pending::{Count, Counted};
+pub use replicated::ConsumerOp;
+pub use subject_order::{Index, Indexing};
+use subjects::Names;
+pub use subjects::{AckFormat, ConsumerContext};
 
-/// The store of one consumer.
-#[derive(Debug)]
-pub struct ConsumerStore {
-    config: ConsumerConfig,
-    state: ConsumerState,
-    /// Where the state is kept; `None` for a consumer in memory.
-    files: Option<ConsumerFiles>,
-    /// Whether the state differs from what was written.
-    dirty: bool,
-    /// Whether the state was taken over from elsewhere.
-    was_set: bool,
-    /// When the next write may happen.
-    write_from: Timestamp,
-    /// The write that was started and not ended.
-    under_way: Option<Arc<DiskJob>>,
-    closed: bool,
+/// Looks up subscription interest in deliver and reply subjects.
+pub trait ReplyInterest {
+    /// Whether `subject` has interest in the consumer's account. A server with links to others also returns true
+    /// for a recent request (`age`), whose interest may still be propagating.
+    fn has_interest(&self, subject: &[u8], age: Duration) -> bool;
 }
 
-impl ConsumerStore {
-    /// A store in memory.
+/// Reports interest in every subject.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AlwaysInterested;
+
+impl ReplyInterest for AlwaysInterested {
+    fn has_interest(&self, _: &[u8], _: Duration) -> bool {
+        true
+    }
+}
+
+/// The external state that a consumer needs during one call.
+pub struct Turn<'a> {
+    /// The messages of the stream.
+    pub store: &'a mut dyn Store,
+    /// Subscription interest in the account.
+    pub interest: &'a dyn ReplyInterest,
+    /// The last sequence that may be delivered: later ones are not durable yet.
+    pub visible: StreamSequence,
+    /// What time it is.
+    pub now: Timestamp,
+}
+
+/// The parameters for creating a consumer.
+pub struct NewConsumer {
+    /// Its name.
+    pub name: String,
+    /// When it was created.
+    pub created: DateTime,
+    /// Its store, with the checked configuration. Consumers of mirrors and sources have one in
+    /// memory.
+    pub store: ConsumerStore,
+    /// What the consumers of its account share.
+    pub context: Arc<ConsumerContext>,
+    /// A random seed, different for each consumer.
+    pub seed: u64,
+    /// Whether its deliver subject has interest.
+    pub active: bool,
+    /// Whether it existed before the server started.
+    pub recovering: bool,
+    /// Whether it starts as a follower.
+    pub asleep: bool,
+    /// Whether its stream has replicas on other servers. A stream with `num_replicas` 1 has them while it moves.
+    pub stream_is_replicated: bool,
+}
+
+/// A consumer of a stream.
+///
+/// The module doc gives the order of calls.
+pub struct Consumer {
+    names: Names,
+    created: DateTime,
+    context: Arc<ConsumerContext>,
+    store: ConsumerStore,
+    filter: SubjectFilter,
+    retention: RetentionPolicy,
+    random: Random,
+
+    progress: Progress,
+    redelivery: RedeliveryQueue,
+    /// The last messages of each subject that are still to be delivered.
+    skip_list: Option<Box<SkipList>>,
+    /// The pending messages by subject, with `max_ack_pending_per_subject`.
+    subject_order: Option<Box<SubjectOrder>>,
+    /// Whether a task must rebuild that index.
+    index_state: IndexState,
+    /// Pending messages on their way to the `dead_letter_subject`, if there is one.
+    dead_letters: Option<Box<DeadLetters>>,
+    /// Messages still to be delivered. May be negative while the count is out of date.
+    num_pending: i64,
+    /// The last sequence included in the last full count.
+    counted_through: StreamSequence,
+    /// The driver must recount `num_pending`, which is too slow to do inline.
+    uncounted: bool,
+    /// A count computed in advance for the next update or reset.
+    prepared: Option<Box<Counted>>,
+    last_delivery: Option<Timestamp>,
+    last_ack: Option<Timestamp>,
+
+    mode: Mode,
+    pacing: Option<Box<Pacing>>,
+    /// Whether there may be something to deliver.
+    ready: bool,
+    /// No stored message from the next sequence on matches. The next matching message to be stored is then the next
+    /// to deliver, without a search.
+    caught_up: bool,
+    /// When to check pending messages for an expired ack wait.
+    pending_deadline: Option<Timestamp>,
+    /// Where the search for messages that were purged, or removed in bulk, goes on; zero if none is unfinished.
+    removal_cursor: StreamSequence,
+    /// Other unfinished work on all pending messages.
+    passes: ThinVec<Pass>,
+    /// The inactive threshold, with jitter; zero for none.
+    inactive_nanos: u64,
+    /// When to look whether it is still in use.
+    delete_deadline: Option<Timestamp>,
+    /// When the pause ends.
+    pause_deadline: Option<Timestamp>,
+    /// The next message is not durable yet.
+    awaits_commit: bool,
+    reading: Reading,
+    confirmations: Confirmations,
+    effects: VecDeque<ConsumerEffect>,
+    closed: bool,
+    /// The committed state, if the consumer is replicated.
+    agreement: Option<Box<CommittedState>>,
+}
+
+/// How messages reach clients.
+enum Mode {
+    Push(Push),
+    Pull(Pull),
+}
+
+/// The state of a push consumer.
+struct Push {
+    /// The deliver subject.
+    subject: Bytes,
+    /// Whether the deliver subject has interest.
+    active: bool,
+    /// When a heartbeat is due.
+    heartbeat: Option<Timestamp>,
+    flow: Option<Box<FlowControl>>,
+}
+
+/// The state of a pull consumer.
+struct Pull {
+    waiting: WaitingQueue,
+    /// When it was last used.
+    last_used: Timestamp,
+    /// When waiting requests were last checked for expiry.
+    last_checked: Timestamp,
+    pin: Option<Box<priority::Pin>>,
+}
+
+impl Consumer {
+    /// Makes a consumer, or brings one back after a restart.
     ///
     /// # Errors
-    /// [`StoreError::BadConsumerConfig`] without a name.
-    pub fn in_memory(name: &str, config: ConsumerConfig) -> StoreResult<Self> {
-        Self::with(name, config, |_| Ok((None, ConsumerState::default())))
-    }
-
-    /// A store in files, made or recovered.
-    ///
-    /// # Errors
-    /// [`StoreError::BadConsumerConfig`] for a name that is no file name; what keeps the directory
-    /// from being made or read; [`StoreError::CorruptState`] and [`StoreError::UnsupportedVersion`] for a
-    /// state that cannot be understood.
-    pub fn in_files(
-        directory: Arc<ConsumerDirectory>,
-        name: &str,
-        created: DateTime,
-        config: ConsumerConfig,
-    ) -> StoreResult<Self> {
-        Self::with(name, config, |config| {
-            let (files, state) = ConsumerFiles::open(directory, name, created, config)?;
-            Ok((Some(files), state))
-        })
-    }
-
-    fn with(
-        name: &str,
-        config: ConsumerConfig,
-        open: impl FnOnce(&ConsumerConfig) -> StoreResult<(Option<ConsumerFiles>, ConsumerState)>,
-    ) -> StoreResult<Self> {
-        if !is_file_name(name) {
-            return Err(StoreError::BadConsumerConfig);
-        }
-        let (files, state) = open(&config)?;
-        let write_from = Timestamp::ZERO;
-        Ok(ConsumerStore {
-            config,
-            state,
-            files,
-            dirty: false,
-            was_set: false,
-            write_from,
-            under_way: None,
+    /// Store errors from finding the start sequence or writing the first state.
+    pub fn new(turn: &mut Turn<'_>, new: NewConsumer) -> StoreResult<Consumer> {
+        let config = new.store.config();
+        let stream = turn.store.config();
+        let mode = if config.is_push() {
+            let flow = config.flow_control.then(|| Box::new(FlowControl::new()));
+            let subject = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
+            Mode::Push(Push { subject, active: false, heartbeat: None, flow })
+        } else {
+            let max = usize::try_from(config.max_waiting).unwrap_or(0);
+            let ranked = config.priority_policy == PriorityPolicy::Prioritized;
+            Mode::Pull(Pull {
+                waiting: WaitingQueue::new(max, ranked),
+                last_used: turn.now,
+                last_checked: turn.now,
+                pin: None,
+            })
+        };
+        let mut consumer = Consumer {
+            names: new.context.names(&stream.name, &new.name),
+            created: new.created,
+            context: new.context,
+            filter: SubjectFilter::any(config.filters()),
+            retention: stream.retention,
+            random: Random::new(new.seed),
+            progress: Progress::default(),
+            redelivery: RedeliveryQueue::default(),
+            skip_list: None,
+            subject_order: None,
+            index_state: IndexState::Current,
+            dead_letters: None,
+            num_pending: 0,
+            counted_through: StreamSequence::ZERO,
+            uncounted: false,
+            prepared: None,
+            last_delivery: None,
+            last_ack: None,
+            mode,
+            pacing: None,
+            ready: true,
+            caught_up: false,
+            pending_deadline: None,
+            removal_cursor: StreamSequence::ZERO,
+            passes: ThinVec::new(),
+            inactive_nanos: 0,
+            delete_deadline: None,
+            pause_deadline: None,
+            awaits_commit: false,
+            reading: Reading::Quick,
+            confirmations: Confirmations::default(),
+            effects: VecDeque::new(),
             closed: false,
-        })
+            agreement: None,
+            store: new.store,
+        };
+        if new.asleep {
+            consumer.replicate(None, true)?;
+            return Ok(consumer);
+        }
+        // A stream replica fetches missing messages from its peers, so it needs no correction.
+        consumer.find_place(turn, new.recovering && !new.stream_is_replicated)?;
+        consumer.set_inactive_threshold();
+        // The next leader of a replicated one goes on counting its deliveries: its source is still connected, and
+        // a reference server would pass over messages until the new count has reached the old one.
+        let takes_over = new.recovering && new.stream_is_replicated;
+        if consumer.config().sourcing && !consumer.config().direct && !takes_over {
+            consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
+        }
+        consumer.start(turn, new.active, new.recovering);
+        if !new.recovering {
+            consumer.advise(Event::Created, turn.now);
+            consumer.advise_if_paused(turn.now);
+        }
+        consumer.check_invariants();
+        Ok(consumer)
     }
 
-    fn check_open(&self) -> StoreResult<()> {
-        if self.closed { Err(StoreError::Closed) } else { Ok(()) }
+    /// Restores the state, or finds where to start. If the stream `may_have_lost` its last messages, their
+    /// sequences are used again, and the state goes back to the last one that is stored.
+    fn find_place(&mut self, turn: &mut Turn<'_>, may_have_lost: bool) -> StoreResult<()> {
+        if !self.store.has_state() {
+            return self.select_start(turn);
+        }
+        self.progress = Progress::restored(self.store.state()?);
+        let last = turn.store.fast_state().last_seq;
+        let delivered = self.progress.delivered().stream;
+        if may_have_lost && last < delivered {
+            self.warn(format!(
+                "JetStream consumer '{} > {} > {}' delivered sequence {delivered} past last stream sequence of {last}",
+                self.context.account, self.stream(), self.name()
+            ));
+            self.progress.reconcile(last);
+            self.store.force_update(self.progress.to_state(), turn.now)?;
+        }
+        Ok(())
     }
 
-    /// Notes whether the state changed, and passes a result through.
-    fn changed<T>(&mut self, changed: bool, result: T) -> T {
-        self.dirty |= changed && self.files.is_some();
-        result
-    }
-
-    /// The state.
-    ///
-    /// # Errors
-    /// [`StoreError::Closed`].
-    pub fn state(&self) -> StoreResult<&ConsumerState> {
-        self.check_open()?;
-        Ok(&self.state)
+    /// Sets up the indexes, counts and timers. One that is `recovering` starts within a turn, and leaves slow work for later.
+    fn start(&mut self, turn: &mut Turn<'_>, active: bool, recovering: bool) {
+        self.index_subjects(turn);
+        self.configure_dead_letters(turn);
+        self.forget_removed_redeliveries(turn);
+        if recovering {
+            // Lists and monitoring show this upper bound until a task has counted.
+            self.num_pending = i64::try_from(turn.store.fast_state().messages).unwrap_or(i64::MAX);
+            self.recount(turn);
+        } else {
+            self.count_pending(turn);
+        }
+        self.drop_gone(turn);
+        if !self.progress.pending.is_empty() {
+            // Check sooner than usual, in case the clients that held messages are gone.
+            let jitter = Duration::from_millis(500 + self.random.below(1_000));
+            let delay = self.ack_wait().map_or(Duration::ZERO, |wait| wait.min(jitter));
+            self.pending_deadline = Some(turn.now.saturating_add(delay));
+        }
+        self.set_rate_limit(turn);
+        if self.config().replay_policy == ReplayPolicy::Original {
+            let last = turn.store.fast_state().last_seq;
+            self.pacing.get_or_insert_default().replay_until(last);
+        }
+        self.set_pause_deadline(turn.now);
+        if self.config().is_push() {
+            self.set_active(active, turn.now);
+        } else {
+            self.restart_inactivity(turn.now);
+        }
     }
 
     /// The configuration in force.
     pub fn config(&self) -> &ConsumerConfig {
-        &self.config
+        self.store.config()
     }
 
-    /// Whether anything was ever delivered or written.
-    pub fn has_state(&self) -> bool {
-        self.was_set
-            || self.state.has_delivered()
-            || self.files.as_ref().is_some_and(ConsumerFiles::has_state)
+    /// Its name.
+    pub fn name(&self) -> &str {
+        self.names.consumer()
     }
 
-    /// The encoded state, for snapshots and replicas.
+    /// The name of its stream.
+    pub fn stream(&self) -> &str {
+        self.names.stream()
+    }
+
+    /// When it was created.
+    pub fn created(&self) -> DateTime {
+        self.created
+    }
+
+    /// The messages it delivers.
+    pub fn filter(&self) -> &SubjectFilter {
+        &self.filter
+    }
+
+    /// The consumer's store, for snapshots of its stream.
+    pub fn store(&self) -> &ConsumerStore {
+        &self.store
+    }
+
+    /// Whether [`Consumer::deliver`] may have something to do.
+    pub fn is_ready(&self) -> bool {
+        self.ready && !self.closed && !self.is_asleep()
+    }
+
+    /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it again only
+    /// after the stream has synced more.
+    pub fn awaits_commit(&self) -> bool {
+        self.awaits_commit
+    }
+
+    /// The effect that is next, if any.
+    pub fn poll_effect(&mut self) -> Option<ConsumerEffect> {
+        let effect = self.effects.pop_front();
+        if effect.is_none() && self.effects.capacity() > 0 {
+            self.effects = VecDeque::new();
+        }
+        effect
+    }
+
+    /// When [`Consumer::tick`] has something to do, if ever.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        if self.closed || self.is_asleep() {
+            return None;
+        }
+        let of_mode = match &self.mode {
+            Mode::Push(push) => [push.heartbeat, None],
+            Mode::Pull(pull) => [pull.next_check(), pull.pin.as_ref().and_then(|pin| pin.deadline)],
+        };
+        [
+            self.pending_deadline,
+            self.has_passes().then_some(Timestamp::ZERO),
+            self.delete_deadline,
+            self.pause_deadline,
+            self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
+            self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
+            self.store.next_deadline(),
+        ]
+        .into_iter()
+        .chain(of_mode)
+        .flatten()
+        .min()
+    }
+
+    /// Runs the timers that are due.
+    pub fn tick(&mut self, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        let is_due = |deadline: Option<Timestamp>| deadline.is_some_and(|at| at <= now);
+        if self.closed || self.is_asleep() {
+            return;
+        }
+        if is_due(self.pause_deadline) {
+            self.pause_deadline = None;
+            self.advise(Event::pause(self.config(), now), now);
+            self.ready = true;
+        }
+        if is_due(self.pacing.as_ref().and_then(|pacing| pacing.deadline())) {
+            self.ready = true;
+        }
+        if self.has_passes() {
+            self.continue_passes(turn);
+        } else if is_due(self.pending_deadline) {
+            self.pending_deadline = None;
+            self.check_pending(turn, StreamSequence::ZERO);
+        }
+        self.publish_dead_letters(turn);
+        match &self.mode {
+            Mode::Push(push) if is_due(push.heartbeat) => self.send_push_heartbeat(now),
+            Mode::Push(_) => {}
+            Mode::Pull(pull) => {
+                let (pin, waiting) =
+                    (pull.pin.as_ref().and_then(|pin| pin.deadline), pull.next_check());
+                if is_due(pin) {
+                    self.pin_timed_out(now);
+                }
+                if is_due(waiting) {
+                    self.check_waiting(turn.interest, now, true);
+                }
+            }
+        }
+        if is_due(self.delete_deadline) {
+            self.check_inactivity(turn);
+        }
+        self.check_invariants();
+    }
+
+    /// Starts writing the state, if that is due. Run the job on any thread, then call [`Consumer::end_write`].
+    pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
+        if self.closed {
+            return None;
+        }
+        let job = self.store.start_write(now)?;
+        self.confirmations.start_write();
+        Some(job)
+    }
+
+    /// Makes the next write of the state due at once.
+    pub fn hurry(&mut self) {
+        self.store.hurry();
+    }
+
+    /// Whether a client waits for the state to be written, and no write is under way.
+    pub fn wants_write(&self) -> bool {
+        self.confirmations.is_waiting() && !self.store.is_writing() && !self.closed
+    }
+
+    /// Completes a write whose job has run, and confirms the acknowledgements that waited for it.
     ///
     /// # Errors
-    /// [`StoreError::Closed`].
-    pub fn encoded_state(&self, now: Timestamp) -> StoreResult<Vec<u8>> {
-        self.check_open()?;
-        Ok(codec::encode(&self.state, now))
+    /// The write failed; it is retried.
+    pub fn end_write(&mut self) -> StoreResult<()> {
+        let written = self.store.end_write();
+        if written.is_ok() && self.store.is_written() {
+            // Acknowledgements that came during the write changed nothing, so no further write will follow.
+            self.confirmations.start_write();
+        }
+        for subject in self.confirmations.end_write(written.is_ok()) {
+            self.send_confirmation(subject);
+        }
+        if self.confirmations.is_waiting() {
+            // A failed write is tried again when it is due as usual.
+            if written.is_ok() {
+                self.store.hurry();
+            }
+        }
+        if let Err(error) = &written {
+            self.warn(format!(
+                "JetStream consumer '{} > {} > {}' state could not be written: {error}",
+                self.context.account,
+                self.stream(),
+                self.name()
+            ));
+        }
+        written
     }
 
-    /// Sets where the consumer starts, which is to be written at once.
-    ///
-    /// # Errors
-    /// The write failed.
-    pub fn set_starting(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
-        self.check_open()?;
-        self.state.set_starting(sequence);
-        self.write(now)
-    }
-
-    /// Moves the start forward; nothing happens when it is not ahead.
-    pub fn update_starting(&mut self, sequence: StreamSequence) {
-        let changed = self.state.update_starting(self.config.ack_policy, sequence);
-        self.changed(changed, ());
-    }
-
-    /// Forgets everything and starts anew, which is to be written at once.
-    ///
-    /// # Errors
-    /// The write failed.
-    pub fn reset(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
-        self.check_open()?;
-        self.state = ConsumerState::default();
-        self.set_starting(sequence, now)
-    }
-
-    /// A message was delivered: `count` times by now, the last time at `timestamp`.
-    ///
-    /// # Errors
-    /// [`StoreError::NoAckPolicy`] for a redelivery by a consumer without acknowledgements.
-    pub fn update_delivered(
+    /// Persists and proposes the `count`th delivery of a message.
+    fn record_delivered(
         &mut self,
         consumer: ConsumerSequence,
         stream: StreamSequence,
         count: u64,
         timestamp: Timestamp,
-    ) -> StoreResult<()> {
-        self.check_open()?;
-        let changed =
-            self.state.update_delivered(&self.config, consumer, stream, count, timestamp)?;
-        self.changed(changed, Ok(()))
+        now: Timestamp,
+    ) {
+        // The store only refuses updates that it does not need.
+        let _ = self.store.update_delivered(consumer, stream, count, timestamp);
+        self.propose(ConsumerOp::Delivered { consumer, stream, count, timestamp });
+        self.last_delivery = Some(now);
     }
 
-    /// A message was acknowledged.
-    ///
-    /// # Errors
-    /// [`StoreError::NoAckPolicy`], and [`StoreError::MessageNotFound`] when it was not pending;
-    /// then its count of redeliveries is forgotten all the same.
-    pub fn update_acks(
-        &mut self,
-        consumer: ConsumerSequence,
-        stream: StreamSequence,
-    ) -> StoreResult<()> {
-        self.check_open()?;
-        let (changed, result) = self.state.update_acks(self.config.ack_policy, consumer, stream);
-        self.changed(changed, result)
+    /// Persists and proposes an acknowledgement.
+    fn record_acked(&mut self, consumer: ConsumerSequence, stream: StreamSequence, now: Timestamp) {
+        // That a message was not pending is no error here.
+        let _ = self.store.update_acks(consumer, stream);
+        self.propose(ConsumerOp::Acked { consumer, stream });
+        self.last_ack = Some(now);
     }
 
-    /// Forgets a message that is gone from the stream, and returns its delivery if it was pending. The floor stays.
-    pub fn remove_pending(&mut self, stream: StreamSequence) -> Option<PendingDelivery> {
-        let removed = self.state.pending.remove(&stream);
-        let was_redelivered = self.state.redelivered.remove(&stream).is_some();
-        self.changed(removed.is_some() || was_redelivered, removed)
-    }
-
-    /// Moves the last delivery and the floor forward, and forgets the pending messages up to that floor.
-    pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
-        self.state.advance(delivered, floor);
-        self.changed(true, ());
-    }
-
-    /// Moves the times of the pending messages by `nanos`.
-    pub fn shift_pending(&mut self, nanos: i64) {
-        self.state.pending.shift(nanos);
-        self.changed(!self.state.pending.is_empty(), ());
-    }
-
-    /// Forgets the redeliveries of messages below `sequence`; 0 forgets none.
-    pub fn remove_redelivered_below(&mut self, sequence: StreamSequence) {
-        let changed = self.state.remove_redelivered_below(sequence);
-        self.changed(changed, ());
-    }
-
-    /// Takes over a state that is not older.
-    ///
-    /// # Errors
-    /// What is wrong with the state, and [`StoreError::OldUpdate`].
-    pub fn update(&mut self, state: ConsumerState) -> StoreResult<()> {
-        self.check_open()?;
-        state.check()?;
-        if state.is_older_than(&self.state) {
-            return Err(StoreError::OldUpdate);
-        }
-        self.state = state;
-        self.changed(true, Ok(()))
-    }
-
-    /// Takes over a state, even an older one, which is to be written at once.
-    ///
-    /// # Errors
-    /// The state is invalid, or the write failed.
-    pub fn force_update(&mut self, state: ConsumerState, now: Timestamp) -> StoreResult<()> {
-        self.check_open()?;
-        state.check()?;
-        self.state = state;
-        self.was_set = true;
-        self.write(now)
-    }
-
-    /// Takes over a configuration, which is to be written at once.
-    ///
-    /// # Errors
-    /// [`StoreError::Closed`].
-    pub fn update_config(&mut self, config: ConsumerConfig) -> StoreResult<()> {
-        self.check_open()?;
-        self.config = config;
-        self.write_from = Timestamp::ZERO;
-        match &mut self.files {
-            Some(files) => files.change_meta(&self.config),
-            None => Ok(()),
+    /// Replaces the stored state with the current one. `occasion` names the cause in the warning on failure.
+    fn record_state(&mut self, occasion: &str) {
+        self.propose_dropped();
+        if let Err(error) = self.store.update(self.progress.to_state()) {
+            self.warn(format!(
+                "Consumer '{} > {} > {}' error on write store state from {occasion}: {error}",
+                self.context.account,
+                self.stream(),
+                self.name()
+            ));
         }
     }
 
-    /// Changes the configuration without writing it, for values that are reported but derived again at each start.
-    pub fn amend_config(&mut self, change: impl FnOnce(&mut ConsumerConfig)) {
-        change(&mut self.config);
+    /// Records the last delivery and the floor, after pending messages were dropped.
+    fn record_floor(&mut self) {
+        self.propose_dropped();
+        self.store.advance(self.progress.delivered(), self.progress.floor);
     }
 
-    /// When [`ConsumerStore::tick`] has something to write, if it has. While a write is under way,
-    /// there is none.
-    pub fn next_deadline(&self) -> Option<Timestamp> {
-        (self.has_changes() && !self.closed && self.under_way.is_none()).then_some(self.write_from)
+    fn effect(&mut self, effect: ConsumerEffect) {
+        self.effects.push_back(effect);
     }
 
-    /// The wall clock was set.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.write_from]);
+    fn warn(&mut self, text: String) {
+        self.effect(ConsumerEffect::Warn(text));
     }
 
-    /// Whether the state is kept in files.
-    pub fn is_in_files(&self) -> bool {
-        self.files.is_some()
-    }
-
-    /// Whether anything must still be written.
-    fn has_changes(&self) -> bool {
-        self.dirty || self.files.as_ref().is_some_and(ConsumerFiles::is_awaited)
-    }
-
-    /// Whether all changes are written.
-    pub fn is_written(&self) -> bool {
-        !self.has_changes() && self.under_way.is_none()
-    }
-
-    /// Whether a write is under way.
-    pub fn is_writing(&self) -> bool {
-        self.under_way.is_some()
-    }
-
-    /// Makes the next write due at once.
-    pub fn hurry(&mut self) {
-        self.write_from = Timestamp::ZERO;
-    }
-
-    /// The asynchronous form of [`ConsumerStore::tick`]. Run the job on any thread, then call
-    /// [`ConsumerStore::end_write`].
-    pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
-        if self.next_deadline().is_none_or(|deadline| deadline > now) {
-            return None;
+    fn advise(&mut self, event: Event, now: Timestamp) {
+        if self.is_asleep() {
+            // Only the leader publishes advisories.
+            return;
         }
-        let state = self.dirty.then(|| self.state.clone());
-        let job = Arc::new(self.files.as_mut()?.job(state, now));
-        self.write_from = now.saturating_add(WRITE_INTERVAL);
-        self.dirty = false;
-        self.under_way = Some(job.clone());
-        Some(job)
+        let (stream, consumer) = (self.stream().to_owned(), self.name().to_owned());
+        let advisory = Advisory { time: now, stream, consumer, event };
+        self.effect(ConsumerEffect::Advisory(Box::new(advisory)));
     }
 
-    /// Ends a write whose job was run. Nothing happens when none is under way.
-    ///
-    /// # Errors
-    /// The write failed; the state remains dirty.
-    pub fn end_write(&mut self) -> StoreResult<()> {
-        let Some(job) = self.under_way.take() else { return Ok(()) };
-        let (Err(failure), Some(files)) = (job.run(), &mut self.files) else { return Ok(()) };
-        self.dirty = true;
-        // The failed job may have included the configuration.
-        files.change_meta(&self.config)?;
-        Err(files.state_error(&failure.error()))
+    /// Sends a header without a message.
+    fn send_status(&mut self, subject: Bytes, header: String) {
+        let header = Bytes::from(header);
+        self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
     }
 
-    /// Writes the state if it is due.
-    ///
-    /// # Errors
-    /// The write failed; the state remains dirty.
-    pub fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.check_open()?;
-        if self.start_write(now).is_some() { self.end_write() } else { Ok(()) }
-    }
-
-    /// The state is to be written at once.
-    fn write(&mut self, now: Timestamp) -> StoreResult<()> {
-        let Some(files) = &mut self.files else { return Ok(()) };
-        self.write_from = Timestamp::ZERO;
-        self.dirty = !files.write_first_state(&self.state, now)?;
-        Ok(())
-    }
-
-    /// Writes what is not yet written, and closes the store. Doing so again does nothing.
-    ///
-    /// # Errors
-    /// The write failed; the store is closed regardless.
-    pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
-        let Some(job) = self.start_stop(now) else { return Ok(()) };
-        self.under_way = Some(job);
-        self.end_write()
-    }
-
-    /// The asynchronous form of [`ConsumerStore::stop`]. Returns a job for any remaining write.
-    pub fn start_stop(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
-        if self.closed {
-            return None;
+    /// Confirms an acknowledgement if it has a reply subject. If publishes are synced before they are acknowledged,
+    /// the confirmation likewise waits for the state to be written.
+    fn confirm(&mut self, reply: &[u8]) {
+        if reply.is_empty() {
+            return;
         }
-        // What failed is written again now.
-        let _ = self.end_write();
-        self.hurry();
-        let job = self.start_write(now);
-        (self.closed, self.under_way) = (true, None);
-        job
+        let subject = Bytes::copy_from_slice(reply);
+        if self.context.durable && self.store.is_in_files() && !self.store.is_written() {
+            self.confirmations.hold(subject);
+            self.store.hurry();
+        } else {
+            self.send_confirmation(subject);
+        }
     }
 
-    /// Closes the store and removes its directory.
-    ///
-    /// # Errors
-    /// The directory could not be removed.
-    pub fn delete(&mut self) -> StoreResult<()> {
-        if self.closed {
-            return Ok(());
-        }
-        self.closed = true;
-        // A file that is still being written would keep its directory from being removed.
-        if let Some(job) = self.under_way.take() {
-            job.abandon();
-        }
-        self.files.as_mut().map_or(Ok(()), ConsumerFiles::remove)
+    fn send_confirmation(&mut self, subject: Bytes) {
+        let (reply, header) = (Bytes::new(), Bytes::new());
+        self.effect(ConsumerEffect::Send { subject, reply, header });
     }
 
-    /// Closes the store of a stream that is being deleted with everything in it.
-    pub fn stream_deleted(&mut self) {
-        self.closed = true;
-        // The job must not touch the files of a new consumer with the same path.
-        if let Some(job) = self.under_way.take() {
-            job.abandon();
+    /// Reports acknowledged messages to an interest or work-queue stream.
+    fn release(&mut self, first: StreamSequence, last: StreamSequence) {
+        // A replicated consumer releases messages when the acknowledgement is committed.
+        if self.retention != RetentionPolicy::Limits && !last.is_zero() && self.agreement.is_none()
+        {
+            self.effect(ConsumerEffect::Acked { first, last });
+        }
+    }
+
+    /// Like [`Consumer::release`], for an acknowledgement of many messages.
+    fn release_all(&mut self, mut acknowledged: Acknowledged) {
+        if self.retention == RetentionPolicy::Limits || self.agreement.is_some() {
+            return;
+        }
+        for (first, last) in acknowledged.take_part() {
+            self.release(first, last);
+        }
+        if !acknowledged.is_empty() {
+            self.effect(ConsumerEffect::AckedMany(Box::new(acknowledged)));
+        }
+    }
+
+    /// How long to wait for an acknowledgement; `None` for ever.
+    fn ack_wait(&self) -> Option<Duration> {
+        u64::try_from(self.config().ack_wait)
+            .ok()
+            .filter(|nanos| *nanos > 0)
+            .map(Duration::from_nanos)
+    }
+
+    /// How many messages may be pending; `None` for any number.
+    fn max_ack_pending(&self) -> Option<usize> {
+        usize::try_from(self.config().max_ack_pending).ok().filter(|max| *max > 0)
+    }
+
+    fn is_at_max_ack_pending(&self) -> bool {
+        self.max_ack_pending().is_some_and(|max| self.num_ack_pending() >= max)
+    }
+
+    /// Messages that clients have got and not acknowledged.
+    fn num_ack_pending(&self) -> usize {
+        self.progress.pending.len().saturating_sub(self.num_held())
+    }
+
+    /// Drops what refers to a message that was taken out of the pending ones.
+    fn forget_pending(&mut self, sequence: StreamSequence) {
+        self.progress.unreached.remove(&sequence);
+        self.free_subject(sequence);
+        if let Some(letters) = &mut self.dead_letters {
+            letters.forget(sequence);
+        }
+    }
+
+    /// Whether a pending message is with no client, so that it neither expires nor is redelivered.
+    fn is_parked(&self, sequence: StreamSequence) -> bool {
+        self.is_held(sequence) || self.is_dead_letter(sequence)
+    }
+
+    fn set_rate_limit(&mut self, turn: &Turn<'_>) {
+        let bits = self.config().rate_limit_bps;
+        if bits > 0 || self.pacing.is_some() {
+            let burst = burst(turn.store.config(), &self.context);
+            self.pacing.get_or_insert_default().set_rate(bits, burst, turn.now);
+        }
+        self.drop_idle_pacing();
+    }
+
+    fn drop_idle_pacing(&mut self) {
+        if self.pacing.as_ref().is_some_and(|pacing| pacing.is_done()) {
+            self.pacing = None;
+        }
+    }
+
+    /// Checks what the engine relies on; in debug builds. Its shard calls this after every entry.
+    pub(crate) fn check_invariants(&self) {
+        if cfg!(debug_assertions) && !self.is_silent() {
+            self.progress.check_invariants();
+            self.redelivery.check_invariants();
+            if let Some(order) = &self.subject_order
+                && self.index_state == IndexState::Current
+            {
+                assert_eq!(order.len(), self.progress.pending.len());
+            }
+            if let Mode::Pull(pull) = &self.mode {
+                pull.waiting.check_invariants();
+            }
         }
     }
 }
 
-#[cfg(test)]
-mod tests;
+/// Bytes that a rate limit lets through at once.
+fn burst(stream: &StreamConfig, context: &ConsumerContext) -> u64 {
+    const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
+    match u64::try_from(stream.max_msg_size) {
+        Ok(max) if max > 0 => max,
+        _ if context.max_payload > 0 => context.max_payload,
+        _ => DEFAULT_MAX_PAYLOAD,
+    }
+}

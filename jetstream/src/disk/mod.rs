@@ -211,7 +211,7 @@ pub fn is_exhausted(error: &io::Error) -> bool {
 /// A shared handle to a disk.
 pub type SharedDisk = Arc<dyn Disk>;
 
-/// The name under which the replacement of `path` is staged (spec 06, section 2).
+/// The name under which the replacement of `path` is staged.
 pub fn staging_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".tmp");

@@ -14,7 +14,7 @@ use nix::sys::statvfs::statvfs;
 
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode};
 
-/// The file system of this machine. Files are created with mode 0600, directories with 0700 (spec 06, section 1).
+/// The file system of this machine. Files are created with mode 0600, directories with 0700.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct RealDisk;
 
@@ -22,10 +22,10 @@ pub struct RealDisk;
 struct RealFile(File);
 
 /// Idle open files may use half of the process's descriptors; the rest is for connections and for files in use.
-fn most_idle_files() -> u64 {
-    static MOST: LazyLock<u64> =
+fn max_idle_files() -> u64 {
+    static MAX: LazyLock<u64> =
         LazyLock::new(|| getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft / 2));
-    *MOST
+    *MAX
 }
 
 impl DiskFile for RealFile {
@@ -61,7 +61,7 @@ impl DiskFile for RealFile {
 
     fn may_stay_open(&self) -> bool {
         // The kernel assigns the lowest free descriptor, so a high number means that most are taken.
-        u64::try_from(self.0.as_raw_fd()).is_ok_and(|number| number < most_idle_files())
+        u64::try_from(self.0.as_raw_fd()).is_ok_and(|number| number < max_idle_files())
     }
 }
 

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use nix::errno::Errno;
 
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode};
-use crate::steps;
+use crate::util::work_counter;
 
 /// The steps that a disk call counts towards a turn. A mutating call costs more, because it may wait for the journal.
 const STEPS_OF_A_CHANGE: usize = 5_000;
@@ -133,7 +133,7 @@ struct State {
     crashed: bool,
     capacity: Option<u64>,
     /// Whether the disk supports reserving space and reports its free space.
-    tells_room: bool,
+    reports_room: bool,
     /// The limit on open files, if any.
     descriptors: Option<usize>,
     open: usize,
@@ -259,7 +259,7 @@ impl State {
         }
         let call = self.calls;
         self.calls += 1;
-        steps::count(STEPS_OF_A_CHANGE);
+        work_counter::count(STEPS_OF_A_CHANGE);
         match self.fault {
             Some((at, fault)) if at == call => {
                 match fault {
@@ -289,14 +289,14 @@ impl State {
     }
 
     fn read_call(&self) -> io::Result<()> {
-        steps::count(STEPS_OF_A_READ);
+        work_counter::count(STEPS_OF_A_READ);
         if self.crashed { Err(io_error("simulated power loss")) } else { Ok(()) }
     }
 
     /// Whether one more file can be opened.
     fn may_open(&self) -> io::Result<()> {
         match self.descriptors {
-            Some(most) if self.open >= most => {
+            Some(max) if self.open >= max => {
                 Err(io::Error::from_raw_os_error(Errno::EMFILE as i32))
             }
             _ => Ok(()),
@@ -383,13 +383,13 @@ impl SimDisk {
 
     /// Sets whether the disk supports reserving space and reports its free space. Most file systems do both and
     /// some do neither; quotas are never reported.
-    pub fn set_tells_room(&self, tells_room: bool) {
-        locked(&self.state).tells_room = tells_room;
+    pub fn set_reports_room(&self, reports_room: bool) {
+        locked(&self.state).reports_room = reports_room;
     }
 
     /// Limits how many files may be open at a time.
-    pub fn set_descriptors(&self, most: Option<usize>) {
-        locked(&self.state).descriptors = most;
+    pub fn set_descriptors(&self, max: Option<usize>) {
+        locked(&self.state).descriptors = max;
     }
 
     /// How many files are open.
@@ -615,7 +615,7 @@ impl DiskFile for SimFile {
         let mut state = locked(&self.state);
         state.read_call()?;
         self.check(&state)?;
-        if !state.tells_room {
+        if !state.reports_room {
             return Ok(());
         }
         let wanted = usize::try_from(offset.saturating_add(len)).unwrap_or(usize::MAX);
@@ -629,7 +629,7 @@ impl DiskFile for SimFile {
     }
 
     fn may_stay_open(&self) -> bool {
-        locked(&self.state).descriptors.is_none_or(|most| self.number < most / 2)
+        locked(&self.state).descriptors.is_none_or(|max| self.number < max / 2)
     }
 }
 
@@ -727,7 +727,7 @@ impl Disk for SimDisk {
             })
             .collect();
         entries.sort();
-        steps::count(entries.len());
+        work_counter::count(entries.len());
         Ok(entries)
     }
 
@@ -819,6 +819,6 @@ impl Disk for SimDisk {
 
     fn free_bytes(&self, _: &Path) -> Option<u64> {
         let state = locked(&self.state);
-        if state.tells_room { state.free() } else { None }
+        if state.reports_room { state.free() } else { None }
     }
 }

@@ -1,10 +1,10 @@
 //! Cron patterns of six fields: second, minute, hour, day of month, month, day of week.
 //!
-//! Spec 06 §14.5. A field is a comma list of `*`, `?`, `a`, `a-b`, each optionally with `/step`;
+//! A field is a comma list of `*`, `?`, `a`, `a-b`, each optionally with `/step`;
 //! months and days of the week also have names. When neither day field is a star, either may
 //! match; otherwise both must.
 
-use crate::steps;
+use crate::util::work_counter;
 use jiff::civil;
 use jiff::tz::TimeZone;
 
@@ -173,7 +173,7 @@ impl Cron {
         let mut at = jiff::Timestamp::from_second(after.checked_add(1)?).ok()?;
         let last_year = zone.to_datetime(at).year().checked_add(SEARCH_YEARS)?;
         loop {
-            steps::count(STEPS_OF_A_ZONE);
+            work_counter::count(STEPS_OF_A_ZONE);
             let local = zone.to_datetime(at);
             if local.year() > last_year {
                 return None;
@@ -198,7 +198,7 @@ impl Cron {
     /// The first day from `date` on that matches, up to the end of `last_year`.
     fn next_day(&self, mut date: civil::Date, last_year: i16) -> Option<civil::Date> {
         while date.year() <= last_year {
-            steps::count(1);
+            work_counter::count(1);
             if !self.month.allows(date.month()) {
                 date = date.last_of_month().tomorrow().ok()?;
             } else if !self.day_matches(date) {
@@ -223,7 +223,7 @@ fn start_of_day(date: civil::Date, zone: &TimeZone) -> Option<jiff::Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::time::DateTime;
+    use crate::util::time::DateTime;
 
     fn seconds(text: &str) -> i64 {
         DateTime::parse(text).expect(text).seconds()
@@ -288,7 +288,7 @@ mod tests {
         ] {
             let cron = Cron::parse(pattern).expect(pattern);
             let after = seconds("2024-03-01T00:00:00Z");
-            let (taken, _) = steps::of(|| cron.next_after(after, &zone));
+            let (taken, _) = work_counter::of(|| cron.next_after(after, &zone));
             assert!(taken < 5_000, "{pattern}: {taken}");
         }
     }

@@ -1,6 +1,6 @@
 //! Messages that are published later: which schedules a stream holds and what they publish.
 //!
-//! Spec 06 §14.5, and §7 for the file `sched.db`. A schedule is a stored message; its own subject
+//! A schedule is a stored message; its own subject
 //! identifies it. The store tells [`Schedules`] of every message it stores and removes, asks
 //! [`Schedules::next_deadline`] when to call [`Schedules::fire`], and hands what that returns to
 //! the stream, which publishes it. A schedule that was handed out rests until the stream has
@@ -17,14 +17,14 @@ mod pattern;
 
 pub use pattern::{Firing, InvalidSchedule, is_schedule, next_firing};
 
-use crate::clock::ClockStep;
 use crate::headers;
-use crate::message::StoredMessage;
-use crate::time::{DateTime, Timestamp};
-use crate::timewheel::{HEADER_LEN, TimeWheel, WheelDecodeError, put_header, take_header};
-use crate::ttl::InvalidTtl;
+use crate::store::message::StoredMessage;
+use crate::store::timewheel::{HEADER_LEN, TimeWheel, WheelDecodeError, put_header, take_header};
+use crate::store::ttl::InvalidTtl;
 use crate::types::MessageTtl;
-use crate::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
+use crate::util::clock::ClockStep;
+use crate::util::time::{DateTime, Timestamp};
+use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,9 +1,9 @@
-//! When a schedule fires: the patterns of spec 06 §14.5.
+//! When a schedule fires.
 
 use super::cron::Cron;
 use crate::duration;
 use crate::headers;
-use crate::time::{DateTime, Timestamp};
+use crate::util::time::{DateTime, Timestamp};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use std::fmt;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! The answers to publishers, byte for byte (spec 07a §A7.1, §A10).
+//! The replies to publishers, byte for byte.
 
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::gojson;
 use crate::quote::quote_into;
 use crate::types::StreamSequence;
@@ -86,7 +86,7 @@ impl AckWriter {
         gojson::to_vec(&ack).unwrap_or_default().into()
     }
 
-    /// The answer to a message that was dropped because too many came in at once.
+    /// The reply to a message that was dropped because too many came in at once.
     pub(super) fn too_many_requests(&self) -> Bytes {
         self.error(&ErrorKind::StreamTooManyRequests.into())
     }

@@ -1,10 +1,10 @@
-//! The advisories of streams (spec 07c §C8).
+//! The advisories of streams.
 
 use super::Stream;
 use super::batch::Abandoned;
 use super::message::StreamEffect;
 use crate::gojson;
-use crate::time::Timestamp;
+use crate::util::time::Timestamp;
 use serde::Serialize;
 
 /// What was done with a stream.

@@ -1,20 +1,19 @@
-//! Storing a checked message, then rollup, republish and acknowledgement (spec 07a §A7.3 from rule 22 on, §A7.5,
-//! §A7.6).
+//! Storing a checked message, then rollup, republish and acknowledgement.
 
 use super::ack::Tail;
 use super::batch::FastReply;
-use super::check::{Consequences, Proposal};
+use super::check::{PostStoreActions, Proposal};
 use super::message::{Inbound, Origin, Outbound, Published, StreamEffect};
 use super::outbox::OnFailure;
 use super::publish_headers::{PublishHeaders, Rollup, given, number};
 use super::{Stream, counter, rules};
-use crate::api_error::{ApiError, ErrorKind};
-use crate::error::StoreError;
-use crate::filter::SubjectFilter;
+use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
+use crate::store::error::StoreError;
+use crate::store::filter::SubjectFilter;
 use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
-use crate::time::Timestamp;
 use crate::types::{MessageTtl, StreamSequence};
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 
 /// Where a message goes.
@@ -68,7 +67,7 @@ impl Stream {
             return Published::OutOfSequence;
         }
         let fields = PublishHeaders::parse(&proposal.header);
-        let what_follows = Consequences::of(&fields);
+        let what_follows = PostStoreActions::of(&fields);
         let storage = self.config.storage;
         // Resource limits were already checked for batches.
         let is_single = matches!(member, Member::No);
@@ -186,7 +185,7 @@ impl Stream {
     fn skip(
         &mut self,
         proposal: &Proposal,
-        what_follows: &Consequences<'_>,
+        what_follows: &PostStoreActions<'_>,
         member: Member<'_>,
         now: Timestamp,
     ) -> Published {
@@ -195,7 +194,7 @@ impl Stream {
             Err(error) => return self.store_refused(&proposal.reply, member, error),
         };
         self.last_sequence = sequence;
-        self.note_source_position(&proposal.header);
+        self.record_source_position(&proposal.header);
         self.remember(what_follows.message_id, sequence, now);
         self.drain_store();
         if let Err(error) = self.roll_up(&proposal.subject, what_follows, 0) {
@@ -225,7 +224,7 @@ impl Stream {
     pub(super) fn roll_up(
         &mut self,
         subject: &[u8],
-        what_follows: &Consequences<'_>,
+        what_follows: &PostStoreActions<'_>,
         keep: u64,
     ) -> Result<(), StoreError> {
         if self.allows_rollup() {
@@ -243,7 +242,7 @@ impl Stream {
     pub(super) fn remove_replaced(
         &mut self,
         subject: &[u8],
-        what_follows: &Consequences<'_>,
+        what_follows: &PostStoreActions<'_>,
         keep: u64,
     ) -> Result<(), StoreError> {
         let filter = match what_follows.rollup {
@@ -272,7 +271,7 @@ impl Stream {
         if let Member::Fast(fast) = member {
             return self.register_fast(fast, &proposal.reply, now);
         }
-        if !self.answers(&proposal.reply) {
+        if !self.responses(&proposal.reply) {
             return;
         }
         let value;
@@ -289,20 +288,20 @@ impl Stream {
     }
 
     /// Whether a publisher is answered.
-    pub(super) fn answers(&self, reply: &[u8]) -> bool {
+    pub(super) fn responses(&self, reply: &[u8]) -> bool {
         !self.config.no_ack && !reply.is_empty()
     }
 
     /// Sends a message in order, once everything stored so far is durable.
     pub(super) fn send_held(&mut self, message: Outbound) {
-        self.outbox.hold(self.last_sequence, message, OnFailure::TellError);
+        self.outbox.hold(self.last_sequence, message, OnFailure::SendError);
     }
 
     /// Sends the publisher an error response.
     pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
-        if self.answers(reply) {
-            let answer = Outbound::plain(reply.clone(), self.ack.error(&error));
-            self.outbox.hold(self.last_sequence, answer, OnFailure::Send);
+        if self.responses(reply) {
+            let response = Outbound::plain(reply.clone(), self.ack.error(&error));
+            self.outbox.hold(self.last_sequence, response, OnFailure::Send);
         }
         Published::Refused(error)
     }
@@ -310,7 +309,7 @@ impl Stream {
     /// Refuses a message after a transient store error, usually a full disk.
     fn lacks_room(&mut self, reply: &Bytes, size: u64, error: StoreError) -> Published {
         if self.lacking.is_none() {
-            self.tell_failure(&error);
+            self.report_failure(&error);
         }
         self.lacking = Some((error.clone(), size));
         self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
@@ -347,15 +346,15 @@ impl Stream {
     /// Stops accepting messages, because the store's state is unknown after a failed write.
     pub(super) fn store_failed(&mut self, error: StoreError) -> Published {
         if self.write_error.is_none() {
-            self.tell_failure(&error);
+            self.report_failure(&error);
             self.write_error = Some(error.clone());
-            let answer = self.ack.error(&ErrorKind::StreamStoreFailed.with(&error));
-            self.outbox.fail(answer);
+            let response = self.ack.error(&ErrorKind::StreamStoreFailed.with(&error));
+            self.outbox.fail(response);
         }
         Published::Failed(error)
     }
 
-    fn tell_failure(&mut self, error: &StoreError) {
+    fn report_failure(&mut self, error: &StoreError) {
         self.warn(format!(
             "JetStream failed to store a msg on stream '{} > {}': {error}",
             self.context.account, self.config.name
@@ -374,11 +373,11 @@ impl Stream {
             match effect {
                 StoreEffect::Added { bytes, .. } => self.outbox.add_usage(signed(bytes)),
                 StoreEffect::Removed { sequence, subject, bytes } => {
-                    self.note_removed(bytes);
+                    self.record_removed(bytes);
                     self.outbox.push(StreamEffect::Removed { sequence, subject });
                 }
                 StoreEffect::RemovedMany { messages, bytes } => {
-                    self.note_removed(bytes);
+                    self.record_removed(bytes);
                     let first = self.store.fast_state().first_seq;
                     self.outbox.push(StreamEffect::RemovedMany { messages, first });
                 }
@@ -394,7 +393,7 @@ impl Stream {
         }
     }
 
-    fn note_removed(&mut self, bytes: u64) {
+    fn record_removed(&mut self, bytes: u64) {
         self.removed_bytes = self.removed_bytes.saturating_add(bytes);
         self.outbox.add_usage(-signed(bytes));
     }

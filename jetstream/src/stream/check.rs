@@ -1,4 +1,4 @@
-//! The checks a message passes before it is stored, in the reference's order (spec 07a §A7.3).
+//! The checks a message passes before it is stored, in the reference's order.
 
 use super::Stream;
 use super::counter::Counter;
@@ -6,12 +6,12 @@ use super::decimal::Decimal;
 use super::message::Inbound;
 use super::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
 use super::rules::{self, Scheduling};
-use crate::api_error::{ApiError, ErrorKind};
-use crate::error::StoreError;
-use crate::filter::SubjectFilter;
+use crate::api::error::{ApiError, ErrorKind};
 use crate::headers;
-use crate::time::Timestamp;
+use crate::store::error::StoreError;
+use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 use parser::line::has_no_separator;
 use sublist::subject::MAX_SUBJECT_BYTES;
@@ -302,17 +302,17 @@ pub(super) fn without_request_info(header: Bytes) -> Bytes {
 /// What a stored message asks for beyond being stored, read from its header again when it is
 /// applied.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Consequences<'a> {
+pub(super) struct PostStoreActions<'a> {
     pub(super) message_id: &'a [u8],
     pub(super) rollup: Option<Rollup>,
     /// The schedule it ends.
     pub(super) ended_schedule: Option<&'a [u8]>,
 }
 
-impl<'a> Consequences<'a> {
+impl<'a> PostStoreActions<'a> {
     pub(super) fn of(fields: &PublishHeaders<'a>) -> Self {
         let ends = given(fields.schedule_next) == Some(rules::PURGE);
-        Consequences {
+        PostStoreActions {
             message_id: fields.message_id.unwrap_or_default(),
             rollup: given(fields.rollup).and_then(|value| Rollup::parse(value).ok()),
             ended_schedule: given(fields.scheduler).filter(|_| ends),

@@ -1,11 +1,11 @@
 //! What a stream knows of the server around it.
 
-use crate::api_error::ApiError;
+use crate::api::error::ApiError;
 use crate::config::{StorageType, StreamConfig};
-use crate::error::StoreResult;
-use crate::memstore::MemoryStore;
-use crate::meter::Meter;
 use crate::store::Store;
+use crate::store::error::StoreResult;
+use crate::store::memory::MemoryStore;
+use crate::util::meter::Meter;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -169,7 +169,7 @@ pub struct StreamContext {
     pub domain: Option<String>,
     /// The largest payload a client may publish, header included; bounds counters.
     pub max_payload: u64,
-    /// The server's `max_pending` in bytes; bounds an answer to a direct get.
+    /// The server's `max_pending` in bytes; bounds a reply to a direct get.
     pub max_pending: u64,
     /// Bounds on batches.
     pub batches: BatchLimits,

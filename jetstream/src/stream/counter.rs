@@ -1,8 +1,8 @@
-//! Counters: messages that add to a number held per subject (spec 07a §A7.7).
+//! Counters: messages that add to a number held per subject.
 
 use super::decimal::Decimal;
 use super::rules::MAX_HEADER_LEN;
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::gojson;
 use crate::headers;
 use serde::Deserialize;

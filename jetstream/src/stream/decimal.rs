@@ -1,9 +1,9 @@
-//! Decimal numbers of any size, for counters (spec 07a §A7.7).
+//! Decimal numbers of any size, for counters.
 //!
 //! Counters are parsed, added to and written as text. With groups of decimal digits each step is linear in the
 //! length. Converting to binary would be quadratic, so one long number could stall the server.
 
-use crate::steps;
+use crate::util::work_counter;
 use smallvec::SmallVec;
 use std::cmp::Ordering;
 use std::fmt;
@@ -35,7 +35,7 @@ impl Decimal {
         if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
             return None;
         }
-        steps::count(digits.len());
+        work_counter::count(digits.len());
         let number = |group: &[u8]| {
             group.iter().fold(0_u64, |number, digit| number * 10 + u64::from(digit - b'0'))
         };
@@ -51,7 +51,7 @@ impl Decimal {
 
     /// The sum of two numbers.
     pub(super) fn plus(&self, other: &Decimal) -> Decimal {
-        steps::count(self.groups.len().max(other.groups.len()));
+        work_counter::count(self.groups.len().max(other.groups.len()));
         if self.is_negative == other.is_negative {
             return Decimal::of(self.is_negative, sum(&self.groups, &other.groups));
         }
@@ -102,7 +102,7 @@ fn difference(a: &[u64], b: &[u64]) -> Groups {
 impl fmt::Display for Decimal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((highest, rest)) = self.groups.split_last() else { return f.write_str("0") };
-        steps::count(self.groups.len() * DIGITS);
+        work_counter::count(self.groups.len() * DIGITS);
         if self.is_negative {
             f.write_str("-")?;
         }
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn long_numbers_take_time_by_their_length() {
         let text = "7".repeat(1_000_000);
-        let (taken, sum) = steps::of(|| {
+        let (taken, sum) = work_counter::of(|| {
             let number = number(&text);
             number.plus(&number).to_string()
         });

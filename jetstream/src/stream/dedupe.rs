@@ -1,22 +1,22 @@
-//! Message deduplication: the ids of recently stored messages (spec 07a §A7.4).
+//! Message deduplication: the ids of recently stored messages.
 
 use super::id_log::{Entry, IdLog};
-use crate::clock::ClockStep;
-use crate::error::StoreError;
-use crate::filter::SubjectFilter;
 use crate::headers;
-use crate::meter::{Charge, Meter};
+use crate::store::error::StoreError;
+use crate::store::filter::SubjectFilter;
 use crate::store::{Lookup, Store};
-use crate::time::Timestamp;
 use crate::types::StreamSequence;
+use crate::util::clock::ClockStep;
+use crate::util::meter::{Charge, Meter};
+use crate::util::time::Timestamp;
 use sha2::{Digest, Sha256};
 use std::borrow::Cow;
 use std::time::Duration;
 
 /// Expired ids are cleared away no more often than this.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The most ids that one call clears away.
-const EXPIRED_AT_ONCE: usize = 4_000;
+/// The maximum number of ids that one call clears away.
+const MAX_EXPIRED_PER_TURN: usize = 4_000;
 /// Longer ids are remembered by their digest.
 const MAX_PLAIN_ID_BYTES: usize = 128;
 /// What an id is charged: about what a UUID takes with its record and its place in the index.
@@ -164,7 +164,7 @@ impl Dedupe {
 
     /// Clears away a bounded number of the ids that are past the window. If more are left, it is due again at once.
     pub(super) fn expire(&mut self, now: Timestamp) {
-        for _ in 0..EXPIRED_AT_ONCE {
+        for _ in 0..MAX_EXPIRED_PER_TURN {
             let Some(oldest) = self.ids.oldest() else { break };
             if !self.is_expired(oldest.stored, now) {
                 let expires = oldest.stored.saturating_add(self.window);
@@ -186,7 +186,7 @@ impl Dedupe {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::WallClock;
+    use crate::util::clock::WallClock;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
@@ -265,7 +265,7 @@ mod tests {
         let mut longest = 0;
         for number in 1..=IDS {
             let insert = || dedupe.insert(&number.to_le_bytes(), sequence(number), at(10));
-            longest = longest.max(crate::steps::of(insert).0);
+            longest = longest.max(crate::util::work_counter::of(insert).0);
         }
         for number in 1..=IDS {
             assert_eq!(dedupe.find(&number.to_le_bytes(), at(10)), Some(sequence(number)));
@@ -273,7 +273,7 @@ mod tests {
         dedupe.forget_above(sequence(IDS - 1));
         assert_eq!(dedupe.find(&IDS.to_le_bytes(), at(10)), None);
         while dedupe.next_deadline().is_some_and(|deadline| deadline <= at(11)) {
-            longest = longest.max(crate::steps::of(|| dedupe.expire(at(11))).0);
+            longest = longest.max(crate::util::work_counter::of(|| dedupe.expire(at(11))).0);
         }
         assert!((1..=IDS / 10).contains(&longest), "{longest} ids in one step");
         assert_eq!((dedupe.len(), dedupe.next_deadline()), (0, None));

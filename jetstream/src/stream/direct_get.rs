@@ -1,20 +1,20 @@
-//! Direct gets: messages read from the stream itself, without the API (spec 07a §A12).
+//! Direct gets: messages read from the stream itself, without the API.
 //!
-//! A request becomes a [`DirectGet`], which gives the answer message by message, so that a driver
-//! can spread a large answer over time. What is read is the stream at the moment of each step.
+//! A request becomes a [`DirectGet`], which gives the reply message by message, so that a driver
+//! can spread a large reply over time. What is read is the stream at the moment of each step.
 
 use super::Stream;
 use super::message::Outbound;
 use super::republish::{open_block, put, put_bytes};
-use crate::api_error::{ApiError, ErrorKind};
-use crate::api_level;
-use crate::error::StoreError;
-use crate::filter::SubjectFilter;
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
 use crate::headers;
-use crate::message::StoredMessage;
+use crate::store::error::StoreError;
+use crate::store::filter::SubjectFilter;
+use crate::store::message::StoredMessage;
 use crate::store::{Lookup, Store};
-use crate::time::DateTime;
 use crate::types::StreamSequence;
+use crate::util::time::DateTime;
 use bytes::Bytes;
 use serde::Deserialize;
 use std::collections::VecDeque;
@@ -47,7 +47,7 @@ pub struct GetRequest {
     /// The number of messages wanted; 0 for a single message without a pending count.
     #[serde(deserialize_with = "or_default")]
     pub batch: i64,
-    /// Bytes after which the answer ends; 0 for the server's bound.
+    /// Bytes after which the reply ends; 0 for the server's bound.
     #[serde(deserialize_with = "or_default")]
     pub max_bytes: i64,
     /// The time from which on messages are wanted.
@@ -126,7 +126,7 @@ impl GetRequest {
         if conflicting { Err(CONFLICTING) } else { Ok(()) }
     }
 
-    /// Whether the request says nothing but how the answer should look.
+    /// Whether the request says nothing but how the reply should look.
     fn is_blank(&self) -> bool {
         let no_headers = self.no_headers;
         let max_bytes = self.max_bytes;
@@ -140,7 +140,7 @@ impl GetRequest {
 pub struct DirectGet {
     reply: Bytes,
     no_headers: bool,
-    /// Bytes still to be sent before the answer ends.
+    /// Bytes still to be sent before the reply ends.
     bytes_left: u64,
     step: Step,
 }
@@ -155,7 +155,7 @@ enum Step {
     Batch(Batch),
     /// The last messages of several subjects.
     Multi(Multi),
-    /// A status ends the answer.
+    /// A status ends the reply.
     Status(Vec<u8>),
     Done,
 }
@@ -166,7 +166,7 @@ pub struct Reading(Found);
 
 #[derive(Debug)]
 enum Found {
-    /// Nothing to send; the answer goes on with this.
+    /// Nothing to send; the reply goes on with this.
     Step(Step),
     Message(StoredMessage),
     /// The header of the last message.
@@ -214,7 +214,7 @@ impl DirectGet {
         DirectGet { reply, no_headers: false, bytes_left: 0, step: Step::Status(status(text)) }
     }
 
-    /// Whether the answer is complete.
+    /// Whether the reply is complete.
     pub fn is_done(&self) -> bool {
         matches!(self.step, Step::Done)
     }
@@ -226,7 +226,7 @@ impl DirectGet {
         }
     }
 
-    /// Sends no more of the answer.
+    /// Sends no more of the reply.
     pub fn cancel(&mut self) {
         self.step = Step::Done;
     }
@@ -266,7 +266,7 @@ impl Stream {
         if reply.is_empty() {
             return None;
         }
-        let request = if api_level::exceeds_level(header) {
+        let request = if level::exceeds_level(header) {
             Err(LEVEL_TOO_HIGH)
         } else if body.is_empty() {
             Err(EMPTY)
@@ -290,7 +290,7 @@ impl Stream {
         if reply.is_empty() {
             return None;
         }
-        let request = if api_level::exceeds_level(header) {
+        let request = if level::exceeds_level(header) {
             Err(LEVEL_TOO_HIGH)
         } else if body.is_empty() {
             Ok(GetRequest::default())
@@ -311,7 +311,7 @@ impl Stream {
         })
     }
 
-    /// Starts the answer to a request without contradictions.
+    /// Starts the reply to a request without contradictions.
     fn start_direct(&self, request: GetRequest, reply: Bytes) -> DirectGet {
         let bytes_left = match u64::try_from(request.max_bytes) {
             Ok(0) => self.context.max_pending,
@@ -328,7 +328,7 @@ impl Stream {
         DirectGet { reply, no_headers, bytes_left, step }
     }
 
-    /// Goes on with what [`DirectGet::read`] has found. Returns the next message of the answer, if that follows.
+    /// Resumes what [`DirectGet::read`] has found. Returns the next message of the reply, if that follows.
     pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
         match (reading.0, std::mem::replace(&mut get.step, Step::Done)) {
             (Found::Step(step), _) => {
@@ -342,7 +342,7 @@ impl Stream {
             (Found::Message(message), Step::Multi(multi)) => {
                 Some(self.next_of_multi(get, multi, &message))
             }
-            (Found::Message(message), _) => Some(self.answer(get, &message, None)),
+            (Found::Message(message), _) => Some(self.respond(get, &message, None)),
         }
     }
 
@@ -355,7 +355,7 @@ impl Stream {
         if !get.no_headers {
             batch.pending = batch.pending.saturating_sub(1);
         }
-        let answer = self.answer(get, message, Some((batch.pending, batch.last)));
+        let response = self.respond(get, message, Some((batch.pending, batch.last)));
         batch.is_first = false;
         batch.last = message.sequence();
         batch.next = message.sequence().next();
@@ -364,7 +364,7 @@ impl Stream {
             batch.left = 0;
         }
         get.step = Step::Batch(batch);
-        answer
+        response
     }
 
     fn next_of_multi(
@@ -376,7 +376,7 @@ impl Stream {
         multi.sequences.pop_front();
         multi.pending = multi.pending.saturating_sub(1);
         let no_headers = std::mem::replace(&mut get.no_headers, false);
-        let answer = self.answer(get, message, Some((multi.pending, multi.last)));
+        let response = self.respond(get, message, Some((multi.pending, multi.last)));
         get.no_headers = no_headers;
         multi.last = message.sequence();
         multi.left = multi.left.map(|left| left - 1);
@@ -384,11 +384,11 @@ impl Stream {
             multi.left = Some(0);
         }
         get.step = Step::Multi(multi);
-        answer
+        response
     }
 
     /// Builds the response for a message. `follows` is the pending count and the previous sequence.
-    fn answer(
+    fn respond(
         &self,
         get: &DirectGet,
         message: &StoredMessage,
@@ -468,7 +468,7 @@ impl Target {
 }
 
 impl GetRequest {
-    /// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for (spec 07c §C3.3). It must have passed
+    /// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for. It must have passed
     /// [`GetRequest::check_single`].
     pub fn find(&self, store: &mut dyn Store) -> Option<StoredMessage> {
         self.target(self.start(store)).load(store)

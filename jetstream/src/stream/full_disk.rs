@@ -1,16 +1,16 @@
-//! Recovery from transient store errors: a full disk or a lack of file descriptors (spec 06 §12.1).
+//! Recovery from transient store errors: a full disk or a lack of file descriptors.
 //!
 //! A message that the store rejects is refused; others may still fit. Messages that the store accepted but could
 //! not write stay in memory and are written once the error clears, and the stream then resumes. The reference
 //! accepts no messages until it is restarted.
 
-use super::{Agreed, Stream, rules};
-use crate::api_error::{ApiError, ErrorKind};
+use super::{ReplicatedMessage, Stream, rules};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StorageType;
-use crate::error::{StoreError, StoreResult};
-use crate::filter::SubjectFilter;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::filter::SubjectFilter;
 use crate::store::{Lookup, Store};
-use crate::time::Timestamp;
+use crate::util::time::Timestamp;
 use std::time::Duration;
 
 /// The retry interval.
@@ -20,7 +20,7 @@ impl Stream {
     /// Refuses a message that would use the disk reserve of a clustered server.
     pub(super) fn check_disk_space(&self) -> Result<(), ApiError> {
         let is_full = if self.is_replicated() {
-            self.standing().lacks_space
+            self.replica_status().lacks_space
         } else {
             self.context.resources.is_disk_full()
         };
@@ -32,10 +32,10 @@ impl Stream {
 
     /// Fails a replica that could not store a committed message. After a transient error,
     /// [`Stream::trouble`] lasts until that message fits.
-    pub(super) fn replica_write_failed(&mut self, message: &Agreed, error: &StoreError) {
+    pub(super) fn replica_write_failed(&mut self, message: &ReplicatedMessage, error: &StoreError) {
         self.store_failed(error.clone());
         if error.is_passing() {
-            let Agreed { subject, header, payload, .. } = message;
+            let ReplicatedMessage { subject, header, payload, .. } = message;
             let size =
                 rules::stored_size(self.config.storage, subject.len(), header.len(), payload.len());
             self.lacking = Some((error.clone(), size));
@@ -78,19 +78,19 @@ impl Stream {
 
     /// Completes a retry. The interval counts from its end, which leaves time for the other timers.
     pub(crate) fn retried(&mut self, has_recovered: bool, now: Timestamp) {
-        if has_recovered { self.go_on(now) } else { self.try_again_later(now) }
+        if has_recovered { self.resume(now) } else { self.try_again_later(now) }
     }
 
     /// Resumes accepting messages if the store has recovered.
-    pub(super) fn go_on(&mut self, now: Timestamp) {
+    pub(super) fn resume(&mut self, now: Timestamp) {
         self.try_again_later(now);
         if self.write_error.is_some() {
             if self.store.try_again().is_err() {
                 return;
             }
             self.write_error = None;
-            self.outbox.go_on();
-            if let Err(error) = self.take_note_of_last().and_then(|()| self.end_batch(now)) {
+            self.outbox.resume();
+            if let Err(error) = self.record_last_message().and_then(|()| self.end_batch(now)) {
                 self.store_failed(error);
                 return;
             }
@@ -108,7 +108,7 @@ impl Stream {
     }
 
     /// Accounts for messages that the store kept although storing returned an error from a later step.
-    fn take_note_of_last(&mut self) -> StoreResult<()> {
+    fn record_last_message(&mut self) -> StoreResult<()> {
         self.drain_store();
         let last = self.store.fast_state().last_seq;
         while self.last_sequence < last {

@@ -5,17 +5,17 @@
 //!
 //! Invariant: the index has at most one position for an id, that of its latest record, and no position below `first`.
 
-use crate::steps;
-use crate::time::Timestamp;
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use crate::util::work_counter;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Slot;
 use std::collections::VecDeque;
 
 /// Records in a page.
 const PAGE: u64 = 256;
-/// The most ids that are indexed in a single table.
-const MOST_IN_ONE_TABLE: usize = 7_000;
+/// The maximum number of ids that are indexed in a single table.
+const MAX_IN_ONE_TABLE: usize = 7_000;
 /// The number of tables beyond that.
 const TABLES: usize = 256;
 
@@ -131,7 +131,7 @@ impl IdLog {
             indexed.hash == hash && records.get(indexed.position).is_some_and(|r| *r.id == *id)
         };
         let rehash = |indexed: &Indexed| {
-            steps::count(1);
+            work_counter::count(1);
             indexed.hash
         };
         let slot = table.entry(hash, is_it, rehash);
@@ -148,9 +148,9 @@ impl IdLog {
     fn make_room(&mut self) {
         match self.tables.as_mut_slice() {
             [] => self.tables = vec![HashTable::new()],
-            [only] if only.len() >= MOST_IN_ONE_TABLE => {
+            [only] if only.len() >= MAX_IN_ONE_TABLE => {
                 let all = std::mem::take(only);
-                steps::count(all.len());
+                work_counter::count(all.len());
                 self.tables.resize_with(TABLES, HashTable::new);
                 for indexed in all {
                     let at = self.table_of(indexed.hash);
@@ -170,7 +170,7 @@ impl IdLog {
 
     /// Removes the oldest entry.
     pub fn pop_oldest(&mut self) {
-        steps::count(1);
+        work_counter::count(1);
         if self.records.first + 1 >= self.records.end {
             // A burst of ids should not hold memory for good.
             (self.records, self.tables) = Default::default();
@@ -198,7 +198,7 @@ impl IdLog {
         let pages: Vec<u64> =
             pages.filter(|(_, page)| page.highest > last).map(|(n, _)| n).collect();
         for position in pages.into_iter().flat_map(|page| page * PAGE..(page + 1) * PAGE) {
-            steps::count(1);
+            work_counter::count(1);
             if self.records.get(position).is_some_and(|record| record.entry.sequence > last) {
                 self.unindex(position);
             }
@@ -260,7 +260,7 @@ mod tests {
         for round in 0..125_u64 {
             let mut ids = round * 2_000..(round + 1) * 2_000;
             let (moved, ()) =
-                steps::of(|| ids.by_ref().for_each(|id| log.push(&id.to_le_bytes(), entry)));
+                work_counter::of(|| ids.by_ref().for_each(|id| log.push(&id.to_le_bytes(), entry)));
             assert!(moved < 20_000, "{moved} in round {round}");
         }
     }
@@ -273,7 +273,7 @@ mod tests {
             let sequence = StreamSequence::new(sequence);
             log.push(&id(number), Entry { sequence, stored: Timestamp::ZERO });
         }
-        let (visited, ()) = steps::of(|| log.forget_above(StreamSequence::new(9_990)));
+        let (visited, ()) = work_counter::of(|| log.forget_above(StreamSequence::new(9_990)));
         assert_eq!(visited, 2 * PAGE);
         assert_eq!((log.len(), log.latest(&id(0)), log.latest(&id(9_991))), (9_990, None, None));
     }

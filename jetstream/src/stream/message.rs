@@ -1,8 +1,8 @@
 //! The inputs and effects of a stream.
 
-use crate::api_error::ApiError;
-use crate::error::StoreError;
-use crate::filter::SubjectFilter;
+use crate::api::error::ApiError;
+use crate::store::error::StoreError;
+use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 
@@ -47,7 +47,7 @@ pub struct Inbound {
 pub struct Outbound {
     /// The subject.
     pub subject: Bytes,
-    /// Where an answer goes; empty for nowhere.
+    /// Where a reply goes; empty for nowhere.
     pub reply: Bytes,
     /// The header block; empty for none.
     pub header: Bytes,
@@ -136,7 +136,7 @@ pub enum StreamEffect {
         /// The first sequence that is left.
         first: StreamSequence,
     },
-    /// A purge was carried out: consumers move to what is left (spec 07a §A5).
+    /// A purge was carried out: consumers move to what is left.
     Purged {
         /// What was purged.
         filter: SubjectFilter,

@@ -1,4 +1,4 @@
-//! The stream engine (spec 07a): checks, stores and acknowledges published messages.
+//! The stream engine: checks, stores and acknowledges published messages.
 //!
 //! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its own. Its driver
 //! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and [`Stream::recover_batch`] if
@@ -9,7 +9,7 @@
 //! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases the
 //!    acknowledgements and other output held for those messages. A driver that does not wait for the disk passes
 //!    [`Stream::last_sequence`] instead;
-//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_part`] while [`Stream::has_more`].
+//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_step`] while [`Stream::has_more`].
 //!
 //! Publishing is split into [`Stream::check`] and [`Stream::apply`], so that a replicated stream can commit a
 //! checked message through RAFT before applying it.
@@ -32,7 +32,6 @@ mod full_disk;
 mod id_log;
 mod message;
 mod outbox;
-mod parts;
 mod publish_headers;
 mod removal;
 mod replicated;
@@ -40,6 +39,7 @@ mod republish;
 mod retention;
 mod rules;
 pub mod sourcing;
+mod steps;
 #[cfg(test)]
 mod tests;
 mod tracing;
@@ -53,22 +53,23 @@ pub use direct_get::{DirectGet, GetRequest, Reading};
 pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 pub use removal::{LARGE, PurgedStore};
 pub use replicated::{
-    Agreed, BatchPlace, Change, Demand, NotApplied, QueueLimits, Repairs, Standing, StoreRules,
-    Verdict,
+    BatchPlace, Change, Demand, NotApplied, QueueLimits, Repairs, ReplicaStatus, ReplicatedMessage,
+    StoreRules, Verdict,
 };
 pub use rules::stored_size;
 pub use tracing::Traced;
 
-use crate::clock::ClockStep;
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
-use crate::error::{StoreError, StoreResult};
 use crate::headers;
-use crate::lent::{self, LentStore};
-use crate::random::Random;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::lease;
+use crate::store::lease::StoreLease;
 use crate::store::{PurgeRequest, Store};
-use crate::time::Timestamp;
 use crate::types::{StreamSequence, StreamState};
+use crate::util::clock::ClockStep;
+use crate::util::random::Random;
+use crate::util::time::Timestamp;
 use ack::AckWriter;
 use apply::Member;
 use batch::{AtomicBatches, FastBatches, FastReply};
@@ -76,7 +77,6 @@ use bytes::Bytes;
 use dedupe::Dedupe;
 pub(crate) use dedupe::RecentIds;
 use outbox::Outbox;
-use parts::LastOf;
 use publish_headers::{PublishHeaders, given};
 use replicated::{Queued, Replica};
 use republish::Republish;
@@ -84,6 +84,7 @@ use retention::Interest;
 use sourcing::Sourcing;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use steps::LastOf;
 use sublist::transform::SubjectTransform;
 use tracing::Tracing;
 
@@ -119,9 +120,9 @@ pub struct Stream {
     expired: VecDeque<StreamSequence>,
     /// Messages the store wants published: markers and scheduled ones.
     internal: VecDeque<Inbound>,
-    /// A message that waits for [`Stream::next_part`].
+    /// A message that waits for [`Stream::next_step`].
     suspended: Option<Inbound>,
-    loading: parts::Loading,
+    loading: steps::Loading,
     /// Set from [`Stream::start_traced`] until its outcome is taken.
     tracing: Option<Box<Tracing>>,
     /// The lookup of a wildcard subject's last sequence, for the message being checked.
@@ -180,7 +181,7 @@ impl Stream {
             expired: VecDeque::new(),
             internal: VecDeque::new(),
             suspended: None,
-            loading: parts::Loading::No,
+            loading: steps::Loading::No,
             tracing: None,
             last_of: None,
             write_error: None,
@@ -201,7 +202,7 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Rebuilds the deduplication state from the messages in the duplicate window (spec 07a §A7.4).
+    /// Rebuilds the deduplication state from the messages in the duplicate window.
     fn recover_ids(&mut self, now: Timestamp) {
         if std::mem::replace(&mut self.has_recovered_ids, true) {
             return;
@@ -225,13 +226,13 @@ impl Stream {
     pub fn publish(&mut self, message: Inbound, now: Timestamp) -> Published {
         let mut published = self.start_publish(message, now);
         while self.awaited().is_some() || self.has_more() {
-            published = self.next_part(now).unwrap_or(published);
+            published = self.next_step(now).unwrap_or(published);
         }
         published
     }
 
     /// Like `publish`, but never waits for the disk or other slow work. If [`awaited`](Stream::awaited) then
-    /// returns a job, the driver must run it and call [`next_part`](Stream::next_part) before any other method.
+    /// returns a job, the driver must run it and call [`next_step`](Stream::next_step) before any other method.
     pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
@@ -274,15 +275,15 @@ impl Stream {
         let (subject, reply) = (message.subject.clone(), message.reply.clone());
         match self.check(message, now) {
             Ok(proposal) => self.store_or_propose(proposal, subject, Place::Next, Member::No, now),
-            Err(refusal) => self.answer_refusal(&reply, refusal),
+            Err(refusal) => self.reply_with_refusal(&reply, refusal),
         }
     }
 
-    fn answer_refusal(&mut self, reply: &Bytes, refusal: Refusal) -> Published {
+    fn reply_with_refusal(&mut self, reply: &Bytes, refusal: Refusal) -> Published {
         match refusal {
             Refusal::Error(error) => self.refuse(reply, error),
             Refusal::Duplicate(sequence) => {
-                if self.answers(reply) {
+                if self.responses(reply) {
                     let ack = self.ack.ack(sequence, ack::Tail::Duplicate);
                     self.send_held(Outbound::plain(reply.clone(), ack));
                 }
@@ -291,7 +292,7 @@ impl Stream {
         }
     }
 
-    /// Sends status 429 for a message dropped because the stream's queue was full (spec 07a §A7.10), even with
+    /// Sends status 429 for a message dropped because the stream's queue was full, even with
     /// `no_ack`.
     pub fn dropped(&mut self, reply: &Bytes) {
         if reply.is_empty() {
@@ -313,12 +314,12 @@ impl Stream {
     }
 
     /// How many messages wait for [`committed`](Stream::committed).
-    pub fn held_answers(&self) -> usize {
+    pub fn pending_api_replies(&self) -> usize {
         self.outbox.held()
     }
 
     /// Whether answers wait for [`committed`](Stream::committed).
-    pub fn is_holding_answers(&self) -> bool {
+    pub fn has_pending_replies(&self) -> bool {
         self.outbox.is_holding()
     }
 
@@ -348,20 +349,20 @@ impl Stream {
 
     /// Runs the timers that are due.
     pub fn tick(&mut self, now: Timestamp) {
-        if self.is_upkeep_due(now) {
+        if self.is_maintenance_due(now) {
             let done = self.store.tick(now);
-            self.end_upkeep(done);
+            self.end_maintenance(done);
         }
         self.tick_own(now);
     }
 
-    /// Whether the store's upkeep is due.
-    pub(crate) fn is_upkeep_due(&self, now: Timestamp) -> bool {
+    /// Whether the store's maintenance is due.
+    pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
         self.store.next_deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    /// Records the result of the store's upkeep.
-    pub(crate) fn end_upkeep(&mut self, done: StoreResult<()>) {
+    /// Records the result of the store's maintenance.
+    pub(crate) fn end_maintenance(&mut self, done: StoreResult<()>) {
         if let Err(error) = done {
             self.store_failed(error);
         }
@@ -371,7 +372,7 @@ impl Stream {
     pub(crate) fn tick_own(&mut self, now: Timestamp) {
         let due = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline <= now);
         if due(self.full_disk_deadline()) {
-            self.go_on(now);
+            self.resume(now);
         }
         if due(self.dedupe.next_deadline()) {
             self.dedupe.expire(now);
@@ -426,13 +427,13 @@ impl Stream {
 
     /// Lends the store out for slow work. The stream must not be changed until
     /// [`take_back_store`](Stream::take_back_store).
-    pub(crate) fn lend_store(&mut self) -> Arc<LentStore> {
-        lent::lend(&mut self.store)
+    pub(crate) fn lend_store(&mut self) -> Arc<StoreLease> {
+        lease::lend(&mut self.store)
     }
 
     /// Takes the store back after the slow work.
-    pub(crate) fn take_back_store(&mut self, lent: &LentStore, now: Timestamp) {
-        lent::take_back(&mut self.store, lent);
+    pub(crate) fn take_back_store(&mut self, lease: &StoreLease, now: Timestamp) {
+        lease::take_back(&mut self.store, lease);
         self.end_truncation();
         self.drain_store();
         // A purge beyond the last sequence advances it.
@@ -513,7 +514,7 @@ impl Stream {
         self.removed_bytes
     }
 
-    /// The binary state for replication (spec 06 §9.2).
+    /// The binary state for replication.
     ///
     /// # Errors
     /// Any store error.
@@ -553,10 +554,10 @@ impl Stream {
     pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         // A batch that has begun to be stored is stored as a whole.
         while self.atomic.is_storing() {
-            self.loading = parts::Loading::Done;
-            self.commit_part(now);
+            self.loading = steps::Loading::Done;
+            self.commit_step(now);
         }
-        (self.suspended, self.last_of, self.loading) = (None, None, parts::Loading::No);
+        (self.suspended, self.last_of, self.loading) = (None, None, steps::Loading::No);
         self.atomic.clear();
         self.fast.clear();
         self.stop_sourcing();
@@ -575,7 +576,7 @@ impl Stream {
             self.advise(Action::Delete, now);
             self.delete_sourcing_consumers();
         }
-        (self.suspended, self.last_of, self.loading) = (None, None, parts::Loading::No);
+        (self.suspended, self.last_of, self.loading) = (None, None, steps::Loading::No);
         self.expired.clear();
         self.internal.clear();
         self.atomic.clear();

@@ -1,7 +1,7 @@
 //! A stream's effects. Output about stored messages is held until they are durable.
 //!
 //! Acknowledgements, republished messages and flow control leave in order, and only after all messages stored
-//! before them are durable (spec 07a §A7.9). Other effects do not wait.
+//! before them are durable. Other effects do not wait.
 
 use super::message::{Outbound, StreamEffect};
 use crate::types::StreamSequence;
@@ -14,7 +14,7 @@ pub(super) enum OnFailure {
     /// Drop it: it refers to a message that may not be stored.
     Drop,
     /// Replace this acknowledgement with the error.
-    TellError,
+    SendError,
     /// Send it anyway: it was held only to keep the order.
     Send,
 }
@@ -74,14 +74,14 @@ impl Outbox {
     fn give_up(&mut self, held: Held, error: &Bytes) {
         let message = match held.on_failure {
             OnFailure::Drop => return,
-            OnFailure::TellError => Outbound::plain(held.message.subject, error.clone()),
+            OnFailure::SendError => Outbound::plain(held.message.subject, error.clone()),
             OnFailure::Send => held.message,
         };
         self.ready.push_back(StreamEffect::Send(message));
     }
 
     /// Clears the failure.
-    pub(super) fn go_on(&mut self) {
+    pub(super) fn resume(&mut self) {
         self.failed = None;
     }
 
@@ -166,12 +166,12 @@ mod tests {
         let hold = |outbox: &mut Outbox, after, subject, on_failure| {
             outbox.hold(StreamSequence::new(after), message(subject), on_failure);
         };
-        hold(&mut outbox, 4, "durable", OnFailure::TellError);
+        hold(&mut outbox, 4, "durable", OnFailure::SendError);
         hold(&mut outbox, 5, "republished", OnFailure::Drop);
-        hold(&mut outbox, 5, "stored", OnFailure::TellError);
+        hold(&mut outbox, 5, "stored", OnFailure::SendError);
         hold(&mut outbox, 5, "refused", OnFailure::Send);
         outbox.fail(Bytes::from_static(b"full"));
-        hold(&mut outbox, 5, "late", OnFailure::TellError);
+        hold(&mut outbox, 5, "late", OnFailure::SendError);
         let told: Vec<(Bytes, Bytes)> = std::iter::from_fn(|| outbox.poll())
             .filter_map(|effect| match effect {
                 StreamEffect::Send(message) => Some((message.subject, message.payload)),
@@ -183,8 +183,8 @@ mod tests {
         let expected: [(&[u8], &[u8]); 4] =
             [(b"stored", b"full"), (b"refused", b""), (b"late", b"full"), (b"durable", b"")];
         assert_eq!(told, expected);
-        outbox.go_on();
-        hold(&mut outbox, 6, "next", OnFailure::TellError);
+        outbox.resume();
+        hold(&mut outbox, 6, "next", OnFailure::SendError);
         assert!(outbox.is_holding());
     }
 

@@ -1,4 +1,4 @@
-//! The header fields that mean something when a message is published (spec 07a §A7.8).
+//! The header fields that mean something when a message is published.
 
 use crate::headers;
 /// Reads all fields of interest in one pass. Of a field that is there more than once the first

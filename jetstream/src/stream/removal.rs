@@ -1,15 +1,15 @@
-//! Removing messages from a stream: delete and purge (spec 07a §A5).
+//! Removing messages from a stream: delete and purge.
 
 use super::Stream;
 use super::message::StreamEffect;
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::StorageType;
-use crate::error::{StoreError, StoreResult};
-use crate::filestore::record::MAX_SEQUENCE;
-use crate::filter::SubjectFilter;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::file::record::MAX_SEQUENCE;
+use crate::store::filter::SubjectFilter;
 use crate::store::{PurgeRequest, RandomSource, Store};
-use crate::time::Timestamp;
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
 
 /// The message count from which a stream is large: purges and wildcard lookups may be slow.
 pub const LARGE: u64 = 1_000;
@@ -156,7 +156,7 @@ impl Stream {
     ) -> Result<u64, ApiError> {
         let purged = self.store_purged(request, purged);
         if purged.is_ok() && self.full_disk_deadline().is_some() {
-            self.go_on(now);
+            self.resume(now);
         }
         self.settle(now);
         purged.map_err(|error| match error {

@@ -1,13 +1,13 @@
-//! Stored messages published again under another subject (spec 07a §A7.6).
+//! Stored messages published again under another subject.
 
 use super::Stream;
 use super::check::Proposal;
 use super::message::Outbound;
 use crate::config::{RePublish, StreamConfig};
-use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::quote::quote;
 use crate::store::Stored;
+use crate::store::filter::SubjectFilter;
 use crate::types::StreamSequence;
 use bytes::Bytes;
 use std::io::Write;

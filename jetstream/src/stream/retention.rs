@@ -1,13 +1,13 @@
-//! Retention for interest and work-queue streams: which messages may be removed (spec 07a §A6).
+//! Retention for interest and work-queue streams: which messages may be removed.
 //!
 //! The stream does not own its consumers: the driver supplies their filters, and says whether one of them
 //! still needs a message.
 
 use super::Stream;
 use crate::config::RetentionPolicy;
-use crate::error::StoreResult;
-use crate::time::Timestamp;
+use crate::store::error::StoreResult;
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
 use sublist::gsl::SimpleSublist;
 
 /// The filters of all consumers of the stream.
@@ -23,7 +23,7 @@ impl Interest {
         self.is_partial || self.filters.has_interest(subject)
     }
 
-    fn note(&mut self, filter: &[u8], wanted: bool) {
+    fn record(&mut self, filter: &[u8], wanted: bool) {
         // As below; a filter that is not there need not be removed.
         let _ = match wanted {
             true => self.filters.insert(filter, ()),
@@ -53,7 +53,7 @@ impl Stream {
     }
 
     /// Tells the stream the filters of all its consumers, where an empty one means everything.
-    /// Interest streams store only what one of them takes. See [`Stream::note_interest`].
+    /// Interest streams store only what one of them takes. See [`Stream::record_interest`].
     pub fn set_interest<'a>(
         &mut self,
         filters: impl IntoIterator<Item = &'a [u8]>,
@@ -76,8 +76,8 @@ impl Stream {
 
     /// Records whether any consumer has this filter, and the total number of consumers. Call for each filter
     /// whenever a consumer is added, changed or deleted.
-    pub fn note_interest(&mut self, filter: &[u8], wanted: bool, consumers: u64) {
-        self.interest.note(filter, wanted);
+    pub fn record_interest(&mut self, filter: &[u8], wanted: bool, consumers: u64) {
+        self.interest.record(filter, wanted);
         self.store.set_consumers(consumers);
     }
 
@@ -120,7 +120,7 @@ impl Stream {
             return Ok(false);
         }
         if self.replica.is_some() {
-            if self.standing().knows_consumers {
+            if self.replica_status().knows_consumers {
                 self.propose_removal(sequence);
             } else {
                 self.request_review(sequence, sequence);

@@ -1,15 +1,15 @@
-//! Header checks common to single messages and batches (spec 07a §A7.3, §A8).
+//! Header checks common to single messages and batches.
 
 use super::counter;
 use super::decimal::Decimal;
 use super::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
 use crate::headers;
 use crate::quote::quote;
 use crate::schedules::{InvalidSchedule, is_schedule, next_firing};
-use crate::time::Timestamp;
 use crate::types::MessageTtl;
+use crate::util::time::Timestamp;
 use sublist::subject::{is_valid_publish_subject, subjects_collide};
 
 /// The longest record a file can hold.
@@ -19,7 +19,7 @@ pub(super) const MAX_HEADER_LEN: usize = 0xffff;
 /// The value of `Nats-Schedule-Next` that ends a schedule.
 pub(super) const PURGE: &[u8] = b"purge";
 
-/// The bytes a store accounts for a message (spec 07a §A2.2).
+/// The bytes a store accounts for a message.
 pub fn stored_size(storage: StorageType, subject: usize, header: usize, payload: usize) -> u64 {
     let parts = (subject as u64).saturating_add(header as u64).saturating_add(payload as u64);
     match storage {

@@ -1,4 +1,4 @@
-//! Publishing a traced message (spec 04 §10.7). It is stored or only checked, and the outcome is reported with the
+//! Publishing a traced message. It is stored or only checked, and the outcome is reported with the
 //! trace's error texts, which differ from the API's.
 
 use super::Stream;
@@ -8,11 +8,11 @@ use super::message::{Inbound, Published};
 use super::publish_headers::{PublishHeaders, given};
 use super::rules;
 use super::{Member, Place, batch_id};
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::RetentionPolicy;
 use crate::headers;
 use crate::quote::quote;
-use crate::time::Timestamp;
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 
 /// The trace's error text for an oversized message.
@@ -54,7 +54,7 @@ impl Stream {
             let subject = self.transformed(message.subject.clone());
             self.tracing = Some(Box::new(Tracing::Publishing(subject)));
             let published = self.start_publish(message, now);
-            return self.note_traced(Some(&published));
+            return self.record_traced(Some(&published));
         }
         if self.must_look_for_last(&PublishHeaders::parse(&message.header)) {
             self.tracing = Some(Box::new(Tracing::Suspended { only }));
@@ -81,7 +81,7 @@ impl Stream {
     }
 
     /// Takes the result of a part as the outcome of a traced message, unless more parts follow.
-    pub(super) fn note_traced(&mut self, published: Option<&Published>) {
+    pub(super) fn record_traced(&mut self, published: Option<&Published>) {
         if let Some(Tracing::Publishing(subject)) = self.tracing.as_deref()
             && let Some(published) = published.filter(|_| !self.is_publishing())
         {
@@ -119,7 +119,7 @@ impl Stream {
                     Refusal::Duplicate(_) => "msgid is duplicate".to_owned(),
                     Refusal::Error(error) => self.broken_rule(error, &header, subject),
                 };
-                self.answer_refusal(&reply, refusal);
+                self.reply_with_refusal(&reply, refusal);
                 Traced { error, ..Traced::default() }
             }
         }

@@ -1,12 +1,12 @@
-//! Changing the configuration of a stream that exists (spec 07a §A4, effects).
+//! Changing the configuration of a stream that exists.
 
 use super::Stream;
 use super::advisory::Action;
 use super::republish::Republish;
 use crate::config::StreamConfig;
-use crate::error::StoreResult;
-use crate::limits::Limits;
-use crate::time::Timestamp;
+use crate::store::error::StoreResult;
+use crate::store::limits::Limits;
+use crate::util::time::Timestamp;
 use sublist::transform::SubjectTransform;
 
 /// The transform of incoming subjects a valid configuration asks for.

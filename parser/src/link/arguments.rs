@@ -21,7 +21,7 @@ pub(super) enum Form {
     Origin,
 }
 
-/// The most words that an interest has: origin, account, subject, queue, weight.
+/// The maximum number of words that an interest has: origin, account, subject, queue, weight.
 const INTEREST_WORDS: usize = 5;
 
 pub(super) fn split(arg: &[u8]) -> Args<'_, INTEREST_WORDS> {

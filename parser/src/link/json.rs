@@ -1,7 +1,8 @@
 //! The JSON of INFO and CONNECT between servers: read as the reference reads it, written byte for byte
-//! as it writes it (spec 05 §2).
+//! as it writes it.
 
-use crate::json_input::{self, INT, JsonError, Kind, SubjectLists, Value};
+use crate::compat::json_read;
+use crate::compat::json_read::{INT, JsonError, Kind, SubjectLists, Value};
 
 /// The type of a field.
 trait Field: Sized {
@@ -186,7 +187,7 @@ macro_rules! json_message {
             /// It is no JSON, or a field has the wrong type.
             pub fn decode(json: &[u8]) -> Result<Self, JsonError> {
                 let mut message = Self::default();
-                json_input::decode(json, $reference_name, Self::FIELDS, &mut |at, value| {
+                json_read::decode(json, $reference_name, Self::FIELDS, &mut |at, value| {
                     message.set(at, value);
                 })?;
                 Ok(message)
@@ -298,7 +299,7 @@ ln: bool = "ln" if set,
         route_account: String = "route_account" if set,
         /// Names a request to move an account to a connection of its own.
         route_acc_add_reqid: String = "route_acc_add_reqid" if set,
-        /// Whether the receiver announces this server to others: see spec 05 §5.8.
+        /// Whether the receiver announces this server to others.
         gossip_mode: u8 = "gossip_mode" if set,
         /// The name of a gateway.
         gateway: String = "gateway" if set,
@@ -306,7 +307,7 @@ ln: bool = "ln" if set,
         gateway_urls: Vec<String> = "gateway_urls" if set,
         /// Where this server listens for gateways.
         gateway_url: String = "gateway_url" if set,
-        /// A command for the receiver: see spec 05 §7.4.
+        /// A command for the receiver.
         gateway_cmd: u8 = "gateway_cmd" if set,
         /// The account that the command is for, in Base64.
         gateway_cmd_payload: String = "gateway_cmd_payload" if set,

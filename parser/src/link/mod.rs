@@ -10,8 +10,6 @@
 //!
 //! Peers are servers, so what only clients send (`PUB`, `SUB`, `UNSUB`) is refused, where the
 //! reference reads it as if it were meant for links.
-//!
-//! Implements spec 05 §1.1, §5.9, §7.3 and §8.8 to §8.10.
 
 mod arguments;
 pub mod encode;

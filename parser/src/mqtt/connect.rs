@@ -1,10 +1,10 @@
-//! CONNECT (spec 09 §15).
+//! CONNECT.
 
 use super::error::{PacketError, Reason};
 use super::fields::{Fields, check_end, check_flags, text};
 use super::property::{Place, Properties, Property, check_response_topic};
 use super::{QoS, Version};
-use crate::quote::quote;
+use crate::compat::quote::quote;
 
 /// Return codes of the CONNACK of 3.1.1.
 mod connack {

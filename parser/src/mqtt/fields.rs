@@ -2,7 +2,7 @@
 
 use super::error::{PacketError, Reason};
 use super::{PacketId, Version};
-use crate::quote::quote;
+use crate::compat::quote::quote;
 
 /// Takes fields from the front of a packet's body.
 #[derive(Debug, Clone, Copy)]

@@ -1,4 +1,4 @@
-//! MQTT 3.1.1 and 5: decoding clients' packets and encoding the server's (spec 09 §14 to §18 and §32).
+//! MQTT 3.1.1 and 5: decoding clients' packets and encoding the server's.
 //!
 //! The socket's owner calls [`frame`] to find a complete packet, and [`decode`] to decode it. Decoded packets borrow
 //! from the read buffer. Nothing here knows sessions: the connection's owner decides whether a packet is allowed at

@@ -1,4 +1,4 @@
-//! PUBLISH (spec 09 §18).
+//! PUBLISH.
 
 use super::error::{PacketError, Reason};
 use super::fields::{Fields, text};
@@ -33,9 +33,9 @@ pub struct PublishProperties<'a> {
     pub expiry_seconds: Option<u32>,
     /// Stands for the topic.
     pub topic_alias: Option<u16>,
-    /// Where an answer should go.
+    /// Where a reply should go.
     pub response_topic: Option<&'a str>,
-    /// To be sent back with the answer.
+    /// To be sent back with the reply.
     pub correlation_data: Option<&'a [u8]>,
     /// The payload's content type.
     pub content_type: Option<&'a str>,

@@ -1,4 +1,4 @@
-//! SUBSCRIBE and UNSUBSCRIBE (spec 09 §20).
+//! SUBSCRIBE and UNSUBSCRIBE.
 
 use super::error::{PacketError, Reason};
 use super::fields::{Fields, check_end, check_flags, text};

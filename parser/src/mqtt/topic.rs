@@ -1,9 +1,9 @@
-//! Topics of MQTT and subjects of NATS (spec 09 §17).
+//! Topics of MQTT and subjects of NATS.
 //!
 //! Topic levels become tokens. A `/` escapes what NATS cannot have in a token: an empty level is `/`, a dot is `//`.
 
 use super::error::{PacketError, Reason};
-use crate::quote::quote;
+use crate::compat::quote::quote;
 use std::borrow::Cow;
 
 /// The subject on which messages of a topic are published.

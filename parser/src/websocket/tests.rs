@@ -147,16 +147,16 @@ fn violations_are_told_apart_in_the_order_of_the_checks() {
 
 #[test]
 fn a_close_frame_is_answered_with_its_own_code_and_reason() {
-    let answer = |payload: &[u8]| {
+    let respond = |payload: &[u8]| {
         let got = read_all(&Decoder::new(true, false), &frames(&[(FINAL | CLOSE, payload)]));
-        let [Event::Close(answer)] = &got.control[..] else { panic!("{got:?}") };
-        answer.clone()
+        let [Event::Close(response)] = &got.control[..] else { panic!("{got:?}") };
+        response.clone()
     };
     for payload in [b"".as_slice(), b"\x03\xe8", b"\x03\xe8goodbye", b"\x0f\xa1\xc3\xa4"] {
-        assert_eq!(answer(payload), payload);
+        assert_eq!(respond(payload), payload);
     }
     let invalid = [b"\x03\xef".as_slice(), b"invalid utf8 body in close frame"].concat();
-    assert_eq!(answer(b"\x03\xe8\xff"), invalid);
+    assert_eq!(respond(b"\x03\xe8\xff"), invalid);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What the configuration reads from JWTs (spec 02 §5.9).
+//! What the configuration reads from JWTs.
 //!
 //! The options need a few claims of operators, and to know whether a preloaded account JWT is
 //! one. [`ClaimsDecoder`] is where full JWT support plugs in; [`UnverifiedClaims`] reads the
@@ -151,7 +151,7 @@ fn decode_json(text: &str) -> Result<Value, String> {
 }
 
 /// The JWT in a credentials file: the first block between two lines of dashes, or all of the
-/// content if there is no such block (spec 03 §1.5).
+/// content if there is no such block.
 #[must_use]
 pub fn undecorate(content: &str) -> &str {
     let is_rule = |line: &str| {

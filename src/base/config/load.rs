@@ -1,4 +1,4 @@
-//! From a table of values to options: what all blocks need (spec 02 §2).
+//! From a table of values to options: what all blocks need.
 //!
 //! Each block of the configuration has a function that walks its table and fills its options. It
 //! reports what is wrong and goes on with the next key; a value of a type that makes no sense

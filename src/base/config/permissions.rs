@@ -1,5 +1,4 @@
-//! Subjects in lists of permissions: what users, routes and leafnodes may publish and subscribe to
-//! (spec 02 §5.2).
+//! Subjects in lists of permissions: what users, routes and leafnodes may publish and subscribe to.
 
 use super::text::quote;
 use ::sublist::subject::is_valid_subject;

@@ -1,4 +1,4 @@
-//! Errors and warnings of a configuration, collected and reported together (spec 02 §2.3).
+//! Errors and warnings of a configuration, collected and reported together.
 //!
 //! A value of the wrong type ends the block it is in, as it does in the reference, where it
 //! surfaces as a recovered runtime error of the language it is written in. The first text of

@@ -1,9 +1,9 @@
 //! Textual forms the configuration shares with the reference: quoting, durations, numbers and
-//! system error texts (spec 02, head and §2.4).
+//! system error texts.
 //!
 //! Operators' tools match on these texts, so they are spelled here once and tested by table.
 
-use parser::quote::write_escaped_char;
+use parser::compat::quote::write_escaped_char;
 use std::fmt::{self, Write};
 use std::io;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 /// The text in double quotes, with control and unprintable characters escaped.
 #[must_use]
 pub fn quote(text: &str) -> String {
-    parser::quote::quote(text.as_bytes())
+    parser::compat::quote::quote(text.as_bytes())
 }
 
 /// A list of texts, each quoted, in square brackets and separated by spaces.

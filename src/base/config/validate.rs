@@ -1,6 +1,6 @@
-//! Checks of options against each other, and the adjustments that follow from them (spec 02 §6).
+//! Checks of options against each other, and the adjustments that follow from them.
 //!
-//! Runs at start and on every reload, after [`Options::set_baseline`]. The first failure is the
+//! Runs at start and on every reload, after [`Options::apply_defaults`]. The first failure is the
 //! result, in the order in which the reference checks.
 
 use super::claims::ClaimsDecoder;
@@ -721,7 +721,7 @@ pub fn check_system_account(options: &Options) -> Result<(), String> {
 }
 
 /// Whether clients without credentials need a hidden user to land in the global account: there is
-/// a system account and no other, and nothing about users is configured (spec 02 §6.3).
+/// a system account and no other, and nothing about users is configured.
 #[must_use]
 pub fn needs_internal_user(options: &Options) -> bool {
     let system = match options.system_account.as_str() {

@@ -63,7 +63,7 @@ impl ServerIdentity {
 /// Bytes of randomness in a challenge.
 pub const NONCE_SEED_BYTES: usize = 11;
 
-/// The challenge a client signs, from randomness the caller provides ("spec 01, 3.4"): 15
+/// The challenge a client signs, from randomness the caller provides: 15
 /// characters of URL-safe base64, which as such are the signed bytes.
 pub fn nonce(seed: [u8; NONCE_SEED_BYTES]) -> String {
     let mut text = String::with_capacity(NONCE_SEED_BYTES.div_ceil(3) * 4);

@@ -1,8 +1,8 @@
 //! The claims of accounts.
 
 use super::check::{self, Issues, quoted};
+use super::import_export::{Export, Import, validate_exports, validate_imports};
 use super::json::Object;
-use super::shares::{Export, Import, validate_exports, validate_imports};
 use super::token::Token;
 use super::user::{Permissions, UNLIMITED, UserPermissions};
 use super::{Base, DecodeError, Generic, Kind, Nats, Seen, encode_as, is_zero};
@@ -238,7 +238,7 @@ impl WeightedMapping {
     }
 }
 
-/// Who decides about the account's users (spec 03 §26).
+/// Who decides about the account's users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ExternalAuthorization {
     /// Users about whom nobody else decides.

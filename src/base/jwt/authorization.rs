@@ -1,4 +1,4 @@
-//! What a server and an authorization service say to each other (spec 03 §26).
+//! What a server and an authorization service say to each other.
 
 use super::check::Issues;
 use super::json::Object;
@@ -195,7 +195,7 @@ impl AuthorizationRequest {
     }
 }
 
-/// The answer.
+/// The reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct AuthorizationResponse {
     /// What all tokens have.
@@ -207,7 +207,7 @@ pub struct AuthorizationResponse {
     /// Why not, if it is not.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// The account, where one of its signing keys issued the answer.
+    /// The account, where one of its signing keys issued the reply.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_account: String,
 }
@@ -225,7 +225,7 @@ impl AuthorizationResponse {
         })
     }
 
-    /// What is wrong with the answer at that time (seconds since the epoch).
+    /// What is wrong with the reply at that time (seconds since the epoch).
     #[must_use]
     pub fn validate(&self, now: i64) -> Issues {
         let mut issues = Issues::default();
@@ -250,7 +250,7 @@ impl AuthorizationResponse {
         issues
     }
 
-    /// Signs the answer.
+    /// Signs the reply.
     ///
     /// # Errors
     /// The key cannot sign.

@@ -1,6 +1,6 @@
-//! What is found when claims are checked (spec 03 §21.4).
+//! What is found when claims are checked.
 
-use parser::quote::quote;
+use parser::compat::quote::quote;
 
 /// How much an issue matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! JSON Web Tokens of operators, accounts and users (spec 03 §21).
+//! JSON Web Tokens of operators, accounts and users.
 //!
 //! [`decode`] takes a token apart, checks its signature with the key that it names as its issuer,
 //! and reads its claims. Whether that issuer is one to be trusted, and whether the claims make
@@ -11,9 +11,9 @@
 pub mod account;
 pub mod authorization;
 mod check;
+pub mod import_export;
 mod json;
 mod overlaps;
-pub mod shares;
 pub mod template;
 pub mod times;
 mod token;
@@ -23,7 +23,7 @@ mod verified;
 pub use account::AccountClaims;
 pub use authorization::{AuthorizationRequest, AuthorizationResponse};
 pub use check::{Issue, Issues, Level};
-pub use shares::{ActivationClaims, Share};
+pub use import_export::{ActivationClaims, Share};
 pub use token::{DecodeError, MAX_TOKEN_BYTES, encode};
 pub use user::{UserClaims, UserPermissions};
 pub use verified::VerifiedClaims;
@@ -313,7 +313,7 @@ pub enum Claims {
     Activation(Box<ActivationClaims>),
     /// A server asks who a connection is.
     AuthorizationRequest(Box<AuthorizationRequest>),
-    /// The answer to that.
+    /// The reply to that.
     AuthorizationResponse(Box<AuthorizationResponse>),
     /// Anything else.
     Generic(Box<GenericClaims>),
@@ -438,7 +438,7 @@ decode_as!(
     "not an authorization request claim"
 );
 decode_as!(
-    /// Decodes the answer to a request for authorization.
+    /// Decodes the reply to a request for authorization.
     decode_authorization_response,
     AuthorizationResponse,
     AuthorizationResponse,

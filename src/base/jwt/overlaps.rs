@@ -1,4 +1,4 @@
-//! Which of many subjects lie within others (spec 03 §21.4).
+//! Which of many subjects lie within others.
 //!
 //! Claims may have thousands of exports and imports. Each subject is looked up once in a tree of all
 //! of them, token by token, instead of being compared with every other one.
@@ -13,7 +13,7 @@ const MAX_PAIRS: usize = 1000;
 
 /// The subjects lie within each other in more ways than are looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TooEntangled;
+pub(super) struct TooManyPatterns;
 
 #[derive(Default)]
 struct Node<'a> {
@@ -50,7 +50,7 @@ impl<'a> Tree<'a> {
 
     /// The places of the subjects that `subject` lies within, its own among them. Wildcards of its
     /// own are tokens like others.
-    fn around(&mut self, subject: &str) -> Result<Vec<usize>, TooEntangled> {
+    fn around(&mut self, subject: &str) -> Result<Vec<usize>, TooManyPatterns> {
         let mut found = Vec::new();
         let mut active = vec![0];
         for token in subject.split('.') {
@@ -67,7 +67,7 @@ impl<'a> Tree<'a> {
             }
             self.steps += next.len() + 1;
             if self.steps > MAX_STEPS {
-                return Err(TooEntangled);
+                return Err(TooManyPatterns);
             }
             active = next;
         }
@@ -82,7 +82,7 @@ impl<'a> Tree<'a> {
 
 /// Pairs of places in the list: the first subject lies within the second, or is the same. In the
 /// order of the list.
-pub(super) fn overlaps(subjects: &[&str]) -> Result<Vec<(usize, usize)>, TooEntangled> {
+pub(super) fn overlaps(subjects: &[&str]) -> Result<Vec<(usize, usize)>, TooManyPatterns> {
     let mut tree = Tree::of(subjects);
     let mut pairs = Vec::new();
     for (place, subject) in subjects.iter().enumerate() {
@@ -150,6 +150,6 @@ mod tests {
         };
         let subjects: Vec<String> = (0..8000).map(nested).collect();
         let subjects: Vec<&str> = subjects.iter().map(String::as_str).collect();
-        assert_eq!(overlaps(&subjects), Err(TooEntangled));
+        assert_eq!(overlaps(&subjects), Err(TooManyPatterns));
     }
 }

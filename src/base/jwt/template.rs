@@ -1,15 +1,15 @@
-//! Permissions of scoped signing keys with places for what is particular to the user (spec 03 §24).
+//! Permissions of scoped signing keys with places for what is particular to the user.
 
 use super::user::{SubjectLists, UserClaims, UserPermissions};
 use ::sublist::subject::is_valid_subject;
-use parser::quote::quote;
+use parser::compat::quote::quote;
 
-/// The most subjects that one list may become.
+/// The maximum number of subjects that one list may become.
 const MAX_SUBJECTS: usize = 4096;
 
 /// What the places of a template are filled with, besides the user's own claims.
 #[derive(Clone, Copy, Debug)]
-pub struct AccountFacts<'a> {
+pub struct AccountSpec<'a> {
     /// The account's name for people.
     pub name: &'a str,
     /// Its tags.
@@ -24,7 +24,7 @@ pub struct AccountFacts<'a> {
 pub fn expand(
     template: &UserPermissions,
     user: &UserClaims,
-    account: AccountFacts<'_>,
+    account: AccountSpec<'_>,
 ) -> Result<UserPermissions, String> {
     let mut expanded = template.clone();
     let permissions = &mut expanded.permissions;
@@ -37,7 +37,7 @@ pub fn expand(
 fn expand_lists(
     lists: &mut SubjectLists,
     user: &UserClaims,
-    account: AccountFacts<'_>,
+    account: AccountSpec<'_>,
 ) -> Result<(), String> {
     let had_allow = lists.allow.as_ref().is_some_and(|allow| !allow.is_empty());
     if let Some(allow) = &mut lists.allow {
@@ -85,7 +85,7 @@ fn values(
     subject: &str,
     place: &str,
     user: &UserClaims,
-    account: AccountFacts<'_>,
+    account: AccountSpec<'_>,
 ) -> Result<Values, String> {
     let inner = place.strip_prefix("{{").and_then(|p| p.strip_suffix("}}")).unwrap_or_default();
     let operation = inner.trim();
@@ -119,7 +119,7 @@ fn expand_list(
     list: &[String],
     denies: bool,
     user: &UserClaims,
-    account: AccountFacts<'_>,
+    account: AccountSpec<'_>,
 ) -> Result<Vec<String>, String> {
     if list.iter().all(|subject| places(subject).is_empty()) {
         return Ok(list.to_vec());

@@ -1,8 +1,8 @@
 //! Tokens taken apart, checked and made.
 
 use super::account::{Scope, WeightedMapping};
-use super::shares::{Export, Import, Latency};
-use super::template::AccountFacts;
+use super::import_export::{Export, Import, Latency};
+use super::template::AccountSpec;
 use super::user::{Permissions, Responses, SubjectLists, TimeRange};
 use super::*;
 use data_encoding::BASE64URL_NOPAD;
@@ -428,7 +428,7 @@ fn templates_are_filled_with_what_is_particular_to_the_user() {
     user.issuer_account = "AKEY".to_owned();
     user.tags = ["foo:a", "foo:b", "bar:c"].map(str::to_owned).to_vec();
     let tags = ["region:eu".to_owned()];
-    let account = AccountFacts { name: "acme", tags: &tags };
+    let account = AccountSpec { name: "acme", tags: &tags };
     let run = |allow: &[&str], deny: &[&str]| {
         let list = |l: &[&str]| (!l.is_empty()).then(|| l.iter().map(|&s| s.to_owned()).collect());
         let publish = SubjectLists { allow: list(allow), deny: list(deny) };

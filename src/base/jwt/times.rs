@@ -1,4 +1,4 @@
-//! When and from where users may be connected (spec 03 §7 and §23.3).
+//! When and from where users may be connected.
 
 use super::user::UserPermissions;
 use jiff::civil::Time;

@@ -88,7 +88,7 @@ fn check_header(json: &[u8]) -> Result<i64, DecodeError> {
         .map_err(|e| DecodeError(e.to_string()))?;
     let header = Object::of(&json, "Header")?;
     let (kind, algorithm) = (header.text("typ")?, header.text("alg")?);
-    let quoted = |text: &str| parser::quote::quote(text.as_bytes());
+    let quoted = |text: &str| parser::compat::quote::quote(text.as_bytes());
     if !kind.eq_ignore_ascii_case("jwt") {
         return Err(DecodeError(format!("not supported type {}", quoted(&kind))));
     }

@@ -1,4 +1,4 @@
-//! The rotating log file ("spec 02, 10.3").
+//! The rotating log file.
 //!
 //! Owned by the logger's sink and called under its lock. Invariant: `size` is the number of
 //! bytes in the open file, those found when it was opened included. A file is rotated after the
@@ -15,7 +15,7 @@ use std::time::SystemTime;
 
 use super::line::{Level, LineFormat};
 use crate::base::process::errno::{PathError, error_text};
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 
 /// Permissions of a new log file, before the umask.
 const LOG_FILE_MODE: u32 = 0o640;
@@ -160,7 +160,7 @@ impl RotatingFile {
         }
     }
 
-    /// Goes on with the same file and twice the limit, so that a rotation that cannot work does
+    /// Resumes the same file and twice the limit, so that a rotation that cannot work does
     /// not happen at every line. The old descriptor is gone; appending opens the file again.
     fn postpone(
         &mut self,

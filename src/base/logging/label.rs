@@ -1,4 +1,4 @@
-//! How a connection is named in log lines ("spec 01, 13.1" and "spec 02, 10.5").
+//! How a connection is named in log lines.
 //!
 //! `<remote> - <kind>:<id>` from accept on; the first CONNECT of a client appends what it said of
 //! itself and who it was authenticated as, and that part is never rebuilt. Account and user are
@@ -8,7 +8,7 @@ use std::fmt::{self, Display};
 use std::net::{IpAddr, SocketAddr};
 
 use super::line::About;
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 
 /// The kinds of connection a label distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The text of one log line ("spec 02, 10.2").
+//! The text of one log line.
 //!
 //! `[<pid>] YYYY/MM/DD HH:MM:SS.uuuuuu [LVL] message\n`: the time part is left out without
 //! `logtime`, and the newline is not doubled when the message brings one. A [`LineFormat`]

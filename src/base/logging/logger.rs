@@ -299,7 +299,7 @@ impl Logger {
         }
     }
 
-    /// Logs a statement unless the same one was logged lately ("spec 02, 10.7").
+    /// Logs a statement unless the same one was logged lately.
     pub fn limited(&self, level: Level, now: Instant, message: fmt::Arguments<'_>) {
         let statement = message.to_string();
         if self.allow(&statement, now) {

@@ -6,12 +6,12 @@
 //! written must not stop a server that can still serve.
 //!
 //! * [`logger`]: the shared handle, level switches, configuration and re-opening;
-//! * [`line`]: the text of a line ("spec 02, 10.2");
-//! * [`file`]: the rotating file ("spec 02, 10.3");
-//! * [`syslog`]: local and remote syslog ("spec 02, 10.4");
-//! * [`label`]: how a connection is named in a line ("spec 01, 13.1");
-//! * [`trace`]: protocol and payload trace texts ("spec 01, 13.2");
-//! * [`rate_limit`]: suppression of repeated statements ("spec 02, 10.7").
+//! * [`line`]: the text of a line;
+//! * [`file`]: the rotating file;
+//! * [`syslog`]: local and remote syslog;
+//! * [`label`]: how a connection is named in a line;
+//! * [`trace`]: protocol and payload trace texts;
+//! * [`rate_limit`]: suppression of repeated statements.
 
 pub mod file;
 pub mod label;

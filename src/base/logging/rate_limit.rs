@@ -1,4 +1,4 @@
-//! Suppression of repeated statements ("spec 02, 10.7").
+//! Suppression of repeated statements.
 //!
 //! The first statement with a given key is logged; the same key again is not, until a tick finds
 //! the entry old enough and forgets it. The key is the rendered text or, where a caller chooses

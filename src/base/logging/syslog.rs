@@ -1,4 +1,4 @@
-//! Syslog destinations ("spec 02, 10.4").
+//! Syslog destinations.
 //!
 //! Local: the daemon's socket, `<PRI>Mmm _d HH:MM:SS tag[pid]: msg\n`, facility daemon. Remote:
 //! UDP, TCP or a named socket, `<PRI>RFC3339 hostname tag[pid]: msg\n`, facility kernel (0).
@@ -19,7 +19,7 @@ use jiff::tz::TimeZone;
 
 use super::line::Level;
 use crate::base::process::errno::error_text;
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 
 /// Sockets of a local daemon, in the order they are tried.
 const LOCAL_SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];

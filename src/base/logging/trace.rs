@@ -1,11 +1,11 @@
-//! Texts of trace lines, behind the connection label ("spec 01, 13.2" and "spec 02, 10.6").
+//! Texts of trace lines, behind the connection label.
 //!
 //! Everything here is a `Display` value, so that nothing is rendered unless the trace switch is
 //! on. Bytes that are not UTF-8 show as U+FFFD in operations and escaped in payloads.
 
 use std::fmt::{self, Display};
 
-use parser::quote::{Quoted, write_escaped};
+use parser::compat::quote::{Quoted, write_escaped};
 
 /// Which way a traced operation went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

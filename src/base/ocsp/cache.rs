@@ -1,4 +1,4 @@
-//! What responders said of peers' certificates (`ocsp_cache`, spec 03 §11), kept in memory and, with
+//! What responders said of peers' certificates (`ocsp_cache`), kept in memory and, with
 //! the type `local`, in a file that the reference reads and writes as well.
 //!
 //! The file is an object in JSON, indented by one blank. Its keys are the certificates' fingerprints;

@@ -1,8 +1,9 @@
 //! Asking responders over HTTP, from threads that may wait.
 
-use super::patience::Patience;
+use super::responder_limiter::ResponderLimiter;
 use crate::base::config::url::Url;
-use crate::base::http_client::{self, Answer, Request};
+use crate::base::http::client;
+use crate::base::http::client::{Request, Response};
 use crate::base::tls::certificates;
 use data_encoding::BASE64;
 use eventloop::rustls::ClientConfig;
@@ -11,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The longest answer, head included. Responses have some hundred bytes, and a certificate or two.
-const MAX_ANSWER_BYTES: usize = 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// Whoever asks.
 #[derive(Debug, Default)]
@@ -19,7 +20,7 @@ pub struct Fetcher {
     /// For responders with `https`, or that lead to such; made when the first one is asked.
     tls: OnceLock<Option<Arc<ClientConfig>>>,
     /// For the responders of clients, which keep each other waiting.
-    patience: Patience,
+    limiter: ResponderLimiter,
 }
 
 impl Fetcher {
@@ -40,9 +41,11 @@ impl Fetcher {
         for responder in responders {
             trying(responder);
             let url = format!("{}/{encoded}", responder.trim_end_matches('/'));
-            match self.patience.ask(responder, timeout, || self.get(&url, timeout)) {
-                Ok(answer) if answer.status == 200 => return Ok(answer.body),
-                Ok(answer) => last = format!("bad OCSP responder http status: [{}]", answer.status),
+            match self.limiter.ask(responder, timeout, || self.get(&url, timeout)) {
+                Ok(response) if response.status == 200 => return Ok(response.body),
+                Ok(response) => {
+                    last = format!("bad OCSP responder http status: [{}]", response.status)
+                }
                 Err(e) => last = e,
             }
         }
@@ -53,7 +56,7 @@ impl Fetcher {
     }
 
     /// The response about the server's own certificate: posted, and where that fails asked for with
-    /// the request in the address. `answered` is told of each answer.
+    /// the request in the address. `replied` is told of each reply.
     ///
     /// # Errors
     /// Nobody has one: why the last one has not.
@@ -62,7 +65,7 @@ impl Fetcher {
         responders: &[String],
         request: &[u8],
         timeout: Duration,
-        answered: &dyn Fn(&str, u16, &str, Duration),
+        replied: &dyn Fn(&str, u16, &str, Duration),
     ) -> Result<Vec<u8>, String> {
         if responders.is_empty() {
             return Err("no available ocsp servers".to_owned());
@@ -71,31 +74,31 @@ impl Fetcher {
         let mut last = String::new();
         for responder in responders {
             let base = responder.strip_suffix('/').unwrap_or(responder);
-            let asked = |method: &str,
-                         url: &str,
-                         length: usize,
-                         answer: Result<Answer, String>,
-                         begun: Instant| {
-                let answer = answer?;
-                answered(method, answer.status, url, begun.elapsed());
-                if answer.status > 299 {
-                    let status = answer.status;
+            let requested = |method: &str,
+                             url: &str,
+                             length: usize,
+                             response: Result<Response, String>,
+                             begun: Instant| {
+                let response = response?;
+                replied(method, response.status, url, begun.elapsed());
+                if response.status > 299 {
+                    let status = response.status;
                     return Err(format!(
                         "non-ok http status on {method} request (reqlen={length}): {status}"
                     ));
                 }
-                Ok(answer.body)
+                Ok(response.body)
             };
             let begun = Instant::now();
             let posted = self.post(base, request, timeout);
-            let posted = match asked("POST", base, request.len(), posted, begun) {
+            let posted = match requested("POST", base, request.len(), posted, begun) {
                 Ok(body) => return Ok(body),
                 Err(e) => e,
             };
             let url = format!("{base}/{encoded}");
             let begun = Instant::now();
             let got = self.get(&url, timeout);
-            match asked("GET", &url, encoded.len(), got, begun) {
+            match requested("GET", &url, encoded.len(), got, begun) {
                 Ok(body) => return Ok(body),
                 Err(e) => last = format!("{posted}\n{e}"),
             }
@@ -103,7 +106,7 @@ impl Fetcher {
         Err(format!("exhausted ocsp servers: {last}"))
     }
 
-    fn get(&self, url: &str, timeout: Duration) -> Result<Answer, String> {
+    fn get(&self, url: &str, timeout: Duration) -> Result<Response, String> {
         self.ask(
             "Get",
             &Request {
@@ -112,21 +115,25 @@ impl Fetcher {
                 headers: "",
                 body: b"",
                 timeout,
-                max_answer_bytes: MAX_ANSWER_BYTES,
+                max_response_bytes: MAX_RESPONSE_BYTES,
             },
         )
     }
 
-    fn post(&self, url: &str, body: &[u8], timeout: Duration) -> Result<Answer, String> {
+    fn post(&self, url: &str, body: &[u8], timeout: Duration) -> Result<Response, String> {
         let headers = "Content-Type: application/ocsp-request\r\n\
                        Accept: application/ocsp-response\r\n";
-        let max_answer_bytes = MAX_ANSWER_BYTES;
-        self.ask("Post", &Request { method: "POST", url, headers, body, timeout, max_answer_bytes })
+        let max_response_bytes = MAX_RESPONSE_BYTES;
+        self.ask(
+            "Post",
+            &Request { method: "POST", url, headers, body, timeout, max_response_bytes },
+        )
     }
 
-    fn ask(&self, verb: &str, request: &Request<'_>) -> Result<Answer, String> {
-        http_client::ask(request, self.tls())
-            .map_err(|e| format!("{verb} {}: {e}", parser::quote::quote(request.url.as_bytes())))
+    fn ask(&self, verb: &str, request: &Request<'_>) -> Result<Response, String> {
+        client::send(request, self.tls()).map_err(|e| {
+            format!("{verb} {}: {e}", parser::compat::quote::quote(request.url.as_bytes()))
+        })
     }
 
     fn tls(&self) -> Option<&Arc<ClientConfig>> {

@@ -1,9 +1,8 @@
-//! The status of certificates (OCSP): stapling the server's own, and asking for that of clients'
-//! (spec 03 §10 and §11).
+//! The status of certificates (OCSP): stapling the server's own, and asking for that of clients'.
 //!
 //! * [`certificate`], [`signature`]: what has to be known of a certificate;
 //! * [`request`], [`response`], [`fetch`]: asking a responder;
-//! * [`patience`]: how long responders are waited for;
+//! * [`responder_limiter`]: how long responders are waited for;
 //! * [`staple`]: the server's own certificate, and the thread that keeps its staple fresh;
 //! * [`chains`], [`peer`]: whether a client's certificates are good;
 //! * [`cache`]: what responders said of them;
@@ -16,10 +15,10 @@ pub mod cache;
 pub mod certificate;
 pub mod chains;
 pub mod fetch;
-pub mod patience;
 pub mod peer;
 pub mod pool;
 pub mod request;
+pub mod responder_limiter;
 pub mod response;
 pub mod signature;
 pub mod staple;
@@ -34,7 +33,7 @@ use eventloop::Handshake;
 use fetch::Fetcher;
 use jiff::Timestamp;
 use parking_lot::RwLock;
-use peer::{Judge, REJECTED};
+use peer::{PeerVerifier, REJECTED};
 use pool::Pool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -154,7 +153,7 @@ impl Ocsp {
             Cache::new(nothing, self.log.clone())
         };
         let cache = self.cache().unwrap_or_else(none);
-        let judge = Judge {
+        let verifier = PeerVerifier {
             options,
             cache: &cache,
             log: &self.log,
@@ -171,7 +170,7 @@ impl Ocsp {
             },
             now,
         };
-        if judge.admits(&chains) {
+        if verifier.admits(&chains) {
             return Ok(());
         }
         match (chains.first().and_then(|chain| chain.first()), self.events.get()) {

@@ -1,7 +1,7 @@
-//! Whether a client's certificates are good (`ocsp_peer`, spec 03 §11).
+//! Whether a client's certificates are good (`ocsp_peer`).
 //!
 //! A client is let in if one of its chains is good: it is trusted as it is, or none of its links
-//! names a responder, or all that do are good. What the responders say is fetched by [`Judge::ask`];
+//! names a responder, or all that do are good. What the responders say is fetched by [`PeerVerifier::ask`];
 //! the rest happens here, and the log tells each step.
 
 use super::cache::Cache;
@@ -19,12 +19,12 @@ use std::time::Duration;
 pub const REJECTED: &str = "client not OCSP valid";
 
 /// Asks responders: their addresses, and the request.
-pub type Ask<'a> = dyn Fn(&[String], &[u8]) -> Result<Vec<u8>, String> + 'a;
+pub type QueryResponders<'a> = dyn Fn(&[String], &[u8]) -> Result<Vec<u8>, String> + 'a;
 /// Hears of a link that is not good: the client's certificate, the link's, and the reason.
-pub type Tell<'a> = dyn Fn(&Certificate, &Certificate, &str) + 'a;
+pub type OnRejected<'a> = dyn Fn(&Certificate, &Certificate, &str) + 'a;
 
 /// What it takes to judge a client.
-pub struct Judge<'a> {
+pub struct PeerVerifier<'a> {
     /// The rules.
     pub options: &'a OcspPeerOptions,
     /// What is known already.
@@ -32,14 +32,14 @@ pub struct Judge<'a> {
     /// The log.
     pub log: &'a Logger,
     /// Asks responders.
-    pub ask: &'a Ask<'a>,
+    pub ask: &'a QueryResponders<'a>,
     /// Is told of each link that is not good.
-    pub invalid: &'a Tell<'a>,
+    pub invalid: &'a OnRejected<'a>,
     /// The time.
     pub now: Timestamp,
 }
 
-impl Judge<'_> {
+impl PeerVerifier<'_> {
     /// Whether a client with these chains is let in.
     #[must_use]
     pub fn admits(&self, chains: &[Vec<&Certificate>]) -> bool {
@@ -166,8 +166,8 @@ impl Judge<'_> {
     /// What the responders say; `None` where the rules allow for there being nothing.
     fn fetched(&self, link: &Link<'_>, revoked: bool) -> Result<Option<Response>, String> {
         let (log, subject) = (self.log, &link.certificate.subject_text);
-        let asked = request(link.certificate, link.issuer);
-        let raw = match (self.ask)(&link.responders, &asked) {
+        let requested = request(link.certificate, link.issuer);
+        let raw = match (self.ask)(&link.responders, &requested) {
             Ok(raw) if !raw.is_empty() => raw,
             outcome => {
                 let error = outcome.err().unwrap_or_else(|| "empty response".to_owned());

@@ -389,8 +389,8 @@ mod tests {
         for cut in 0..good.len() {
             assert!(Response::parse(&good[..cut], &leaf, &issuer).is_err());
         }
-        let asked = super::super::request::request(&leaf, &issuer);
-        assert_eq!(asked, include_bytes!("../../../fuzz/ocsp/request.der"));
+        let requested = super::super::request::request(&leaf, &issuer);
+        assert_eq!(requested, include_bytes!("../../../fuzz/ocsp/request.der"));
     }
 
     #[test]

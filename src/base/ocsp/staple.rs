@@ -1,4 +1,4 @@
-//! The status of the server's own certificate, which it hands out with it (`ocsp`, spec 03 §10).
+//! The status of the server's own certificate, which it hands out with it (`ocsp`).
 //!
 //! A [`Staple`] is made when TLS is configured, and has a status from then on: from a file below the
 //! store directory, or from a responder. Its thread asks again when half of the time is over.
@@ -68,7 +68,7 @@ impl Policy {
 }
 
 /// What a staple is made of.
-pub struct Ingredients<'a> {
+pub struct StapleConfig<'a> {
     /// The kind of connections: `Client`.
     pub kind: &'static str,
     /// The certificate's file, as the log names it.
@@ -125,7 +125,7 @@ impl Staple {
     ///
     /// # Errors
     /// The text for the operator: there is no status, or one that the server must not run with.
-    pub fn make(from: &Ingredients<'_>) -> Result<Option<Arc<Staple>>, String> {
+    pub fn make(from: &StapleConfig<'_>) -> Result<Option<Arc<Staple>>, String> {
         let at = from.cert_file;
         let parsed: Option<Vec<Certificate>> =
             from.certified.cert.iter().map(|der| Certificate::parse(der)).collect();
@@ -228,8 +228,8 @@ impl Staple {
     }
 
     fn fetch(&self) -> Result<Stapled, String> {
-        let asked = request(&self.leaf, &self.issuer);
-        let answered = |method: &str, status: u16, url: &str, took: Duration| {
+        let requested = request(&self.leaf, &self.issuer);
+        let replied = |method: &str, status: u16, url: &str, took: Duration| {
             let took = took.as_secs_f64();
             self.log.debugf(format_args!(
                 "Received OCSP response (method={method}, status={status}, url={url}, \
@@ -237,7 +237,7 @@ impl Staple {
             ));
         };
         let raw =
-            self.fetcher.post_or_get_from_any(&self.responders, &asked, TIMEOUT, &answered)?;
+            self.fetcher.post_or_get_from_any(&self.responders, &requested, TIMEOUT, &replied)?;
         let response = Response::parse(&raw, &self.leaf, &self.issuer)
             .map_err(|e| format!("failed to get remote status: {e}"))?;
         check_time(&response, Timestamp::now())?;

@@ -6,7 +6,7 @@
 use super::token::Claims;
 use crate::base::config::options::auth::{Permissions, SubjectPermission};
 
-/// The most subjects that one list may become.
+/// The maximum number of subjects that one list may become.
 const MAX_SUBJECTS: usize = 1024;
 
 /// A text with its placeholders filled in.

@@ -1,4 +1,4 @@
-//! The lines logged at start ("spec 02, 8.1").
+//! The lines logged at start.
 //!
 //! Each function turns facts into the ordered lines of one moment of the start; the caller logs
 //! them and does the work between. Nothing here decides anything but wording and order.
@@ -10,7 +10,7 @@ use super::version::VERSION;
 use crate::base::info::own_version;
 use crate::base::logging::Level;
 use jetstream::text::friendly_bytes;
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 
 /// A line and its level.
 pub type Line = (Level, String);

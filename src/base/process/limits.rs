@@ -113,8 +113,8 @@ mod tests {
     #[test]
     fn open_files_are_counted() {
         let _one_more = std::fs::File::open("/proc/self/stat").expect("a file");
-        let (open, most) = open_files().expect("known");
-        assert!(open >= 1 && open < most);
+        let (open, max) = open_files().expect("known");
+        assert!(open >= 1 && open < max);
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The server as a process of its operating system: the files that tell where it is, the signals
 //! it obeys and sends, what it says at start, and what it uses of the machine.
 //!
-//! * [`banner`]: the lines logged at start ("spec 02, 8.1");
-//! * [`pid_file`], [`ports_file`]: the files of "spec 02, 8.2 and 8.3";
-//! * [`signals`]: delivery of signals to the server ("spec 02, 9.1");
-//! * [`signal_command`]: `--signal` ("spec 02, 9.2");
+//! * [`banner`]: the lines logged at start;
+//! * [`pid_file`], [`ports_file`]: the files that name the process and its ports;
+//! * [`signals`]: delivery of signals to the server;
+//! * [`signal_command`]: `--signal`;
 //! * [`notify`]: telling systemd that the server is ready;
 //! * [`panic`](mod@panic): ending the process when a thread panics;
 //! * [`usage`]: processor and memory use, as `/varz` shows them;

@@ -1,4 +1,4 @@
-//! The pid file ("spec 02, 8.2").
+//! The pid file.
 //!
 //! It holds the decimal process id and no newline: readers (the configuration reloader among
 //! them) parse it untrimmed. It is not removed on exit.

@@ -1,4 +1,4 @@
-//! The ports file ("spec 02, 8.3"): where the server can be reached, for those who let it choose
+//! The ports file: where the server can be reached, for those who let it choose
 //! its ports. It is written once all the listeners it names are up and removed on shutdown.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! `--signal command[=pid]` ("spec 02, 9.2").
+//! `--signal command[=pid]`.
 //!
 //! Decides which processes get which signal; listing processes and sending go through
 //! [`ProcessTable`]. Errors are the texts printed behind `nats-server: `.
@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::errno::errno_text;
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 
 /// The name processes are looked for by.
 const PROCESS_NAME: &str = "nats-server";

@@ -1,4 +1,4 @@
-//! Delivery of signals to the server ("spec 02, 9.1").
+//! Delivery of signals to the server.
 //!
 //! One thread waits for the five signals the server obeys and hands them, one at a time, to a
 //! callback; while the callback works (a reload, say) later signals wait, and repeats of the same

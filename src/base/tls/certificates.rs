@@ -1,4 +1,4 @@
-//! From PEM to a certificate chain with its key (spec 02 §5.11, loading).
+//! From PEM to a certificate chain with its key.
 //!
 //! Errors are the texts that follow `error parsing X509 certificate/key pair: `.
 

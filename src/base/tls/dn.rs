@@ -1,5 +1,4 @@
-//! Distinguished names: as certificates have them, as users are configured, and as they are printed
-//! (spec 03 §5.1 and §5.2).
+//! Distinguished names: as certificates have them, as users are configured, and as they are printed.
 //!
 //! Three forms of one subject are in use, because users have been configured with each of them:
 //! * the relative names in reverse order, for matching ([`DistinguishedName`]);

@@ -1,5 +1,5 @@
 //! What a failed handshake is called in the log: the texts of the reference, which operators search
-//! for and alert on (spec 01 §10).
+//! for and alert on.
 
 use super::verifier;
 use crate::base::process::errno::{connection_error, error_text};

@@ -1,12 +1,12 @@
 //! TLS for connections of all kinds: from a `tls {}` block to what a handshake needs, and from a
-//! handshake to what is known of the peer (spec 01 §10, spec 03 §5 and §9).
+//! handshake to what is known of the peer.
 //!
 //! * [`certificates`]: PEM files to a certificate chain with its key, and authorities;
 //! * [`client`]: the other side: connecting to servers;
 //! * [`server`]: a block to the configuration of a listener, and its replacement while it is used;
-//! * [`choice`]: which of several certificates a client gets;
+//! * [`cert_resolver`]: which of several certificates a client gets;
 //! * [`verifier`]: checking clients' certificates, and remembering why one was refused;
-//! * [`tangle`]: clients' certificates that take too long to verify;
+//! * [`chain_limit`]: clients' certificates that take too long to verify;
 //! * [`resumption`]: clients that come back with a ticket instead of a certificate;
 //! * [`legacy`]: clients' certificates that only old tools make;
 //! * [`peer`]: what the other side presented: names, fingerprints, pins;
@@ -19,8 +19,9 @@
 //! The records themselves are the event loop's work. Nothing here opens a file or a socket, apart
 //! from the system's authorities, which are read where no `ca_file` is configured.
 
+pub mod cert_resolver;
 pub mod certificates;
-pub mod choice;
+pub mod chain_limit;
 pub mod client;
 pub mod dn;
 pub mod failure;
@@ -33,7 +34,6 @@ pub mod resumption;
 pub mod secp384_mlkem;
 pub mod server;
 pub mod server_verifier;
-pub mod tangle;
 pub mod unverified;
 pub mod verifier;
 

@@ -1,5 +1,5 @@
 //! What is known of the other side of a TLS connection: its certificates, the names in the first of
-//! them (spec 03 §5.1), and whether its key is pinned (spec 03 §9.2).
+//! them, and whether its key is pinned.
 
 use super::dn::{self, DistinguishedName};
 use data_encoding::HEXLOWER;

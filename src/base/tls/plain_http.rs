@@ -6,7 +6,7 @@ pub const HTTP_VERB_BYTES: usize = 5;
 /// What a plain request begins with.
 const HTTP_VERBS: [&[u8; HTTP_VERB_BYTES]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
 
-/// The answer to one on a port for HTTPS.
+/// The reply to one on a port for HTTPS.
 pub const NOT_HTTPS: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 

@@ -1,4 +1,4 @@
-//! The limit of TLS handshakes per second (`connection_rate_limit`, spec 04 §12).
+//! The limit of TLS handshakes per second (`connection_rate_limit`).
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! From a `tls {}` block to what a listener's handshakes need (spec 02 §5.11, spec 03 §9.1).
+//! From a `tls {}` block to what a listener's handshakes need.
 //!
 //! A [`ServerTls`] does not change; a reload builds another one and swaps it, so that handshakes
 //! under way and connections end with what they began with.
@@ -7,17 +7,17 @@
 //! not offered, because the TLS library has none of them on purpose. Naming them in a configuration
 //! is accepted with a warning, as clients have others in common with the server.
 
+use super::cert_resolver::Certificates;
 use super::certificates;
-use super::choice::Certificates;
 use super::legacy::LegacyVerifier;
 use super::p521::Secp521r1;
 use super::resumption::VerifiedTickets;
 use super::secp384_mlkem::Secp384r1MlKem1024;
-use super::verifier::{Remembering, StatusCheck};
+use super::verifier::{RecordingVerifier, StatusCheck};
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::{Curve, OcspPeerOptions, TlsOptions, TlsVersion};
 use crate::base::ocsp::Ocsp;
-use crate::base::ocsp::staple::{Ingredients, Staple};
+use crate::base::ocsp::staple::{Staple, StapleConfig};
 use eventloop::rustls::crypto::aws_lc_rs::{self, kx_group};
 use eventloop::rustls::crypto::ring::cipher_suite;
 use eventloop::rustls::crypto::{CryptoProvider, SupportedKxGroup};
@@ -112,7 +112,7 @@ impl ServerTls {
         let mut certificates = load(options)?;
         let (mut staple, mut staple_error) = (None, None);
         if let Some(certified) = certificates.first() {
-            let made = Staple::make(&Ingredients {
+            let made = Staple::make(&StapleConfig {
                 kind: "Client",
                 cert_file: &options.cert_file,
                 certified,
@@ -159,7 +159,7 @@ impl ServerTls {
                     trusted: trusted.clone(),
                 });
                 let legacy = LegacyVerifier::new(trusted);
-                let verifier = Arc::new(Remembering { inner: verifier, legacy, status });
+                let verifier = Arc::new(RecordingVerifier { inner: verifier, legacy, status });
                 tickets = Arc::new(VerifiedTickets { inner: tickets, verifier: verifier.clone() });
                 builder.with_client_cert_verifier(verifier)
             } else {

@@ -1,5 +1,5 @@
 //! Checking the certificate of a server that this one connects to: its chain, and its status where OCSP is
-//! configured (spec 03 §10, §11).
+//! configured.
 
 use super::certificates;
 use super::verifier::refuse_as;

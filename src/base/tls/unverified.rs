@@ -1,4 +1,4 @@
-//! Connecting to servers without looking at who they are (`insecure`, spec 03 §9.1).
+//! Connecting to servers without looking at who they are (`insecure`).
 
 use eventloop::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,

@@ -1,12 +1,11 @@
-//! Checking clients' certificates, and remembering which ones were refused: the log names them
-//! (spec 01 §10), while the error of the session does not.
+//! Checking clients' certificates, and remembering which ones were refused: the log names them, while the error of the session does not.
 //!
 //! A handshake's step and the report of its failure happen on one thread without another handshake
 //! in between, so what was refused last on a thread belongs to the failure that is reported next. A
 //! step that was made on another thread brings its [`Refusal`] along.
 
+use super::chain_limit::is_tangled;
 use super::legacy::{LegacyVerifier, has_signed};
-use super::tangle::is_tangled;
 use super::{certificates, peer};
 use crate::base::config::options::tls::OcspPeerOptions;
 use crate::base::ocsp::Ocsp;
@@ -87,7 +86,7 @@ impl StatusCheck {
 
 /// A verifier that remembers what it refuses.
 #[derive(Debug)]
-pub struct Remembering {
+pub struct RecordingVerifier {
     /// Checks signatures and times.
     pub inner: Arc<dyn ClientCertVerifier>,
     /// Is asked about certificates that the former refuses.
@@ -111,7 +110,7 @@ fn too_short(text: &str) -> Error {
     CertificateError::NotValidForName.into()
 }
 
-impl ClientCertVerifier for Remembering {
+impl ClientCertVerifier for RecordingVerifier {
     fn offer_client_auth(&self) -> bool {
         self.inner.offer_client_auth()
     }

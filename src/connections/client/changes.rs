@@ -1,5 +1,4 @@
-//! Applies a change of its account to a connection: limits, imports, permissions, and whether it stays connected
-//! (spec 03 §23 and §25).
+//! Applies a change of its account to a connection: limits, imports, permissions, and whether it stays connected.
 
 use super::{Client, PublishCheck, TIMER_EXPIRY, TIMER_SUBSCRIPTIONS};
 use crate::base::closed::ClosedState;
@@ -81,7 +80,7 @@ impl Client {
             return self.auth_violation(io, &Denial::plain());
         }
         if let (Some(user), Some(trust)) = (self.login.user().cloned(), self.account.trust()) {
-            match judge(&user, &trust) {
+            match validate(&user, &trust) {
                 Verdict::Stays => self.renew_default_permissions(io, &user, &trust),
                 Verdict::Violation => return self.auth_violation(io, &Denial::plain()),
                 Verdict::Told(reason, text) => {
@@ -146,7 +145,7 @@ impl Client {
     }
 }
 
-pub(crate) fn judge(user: &User, trust: &Trust) -> Verdict {
+pub(crate) fn validate(user: &User, trust: &Trust) -> Verdict {
     let Some(token) = &user.token else { return Verdict::Stays };
     if token.bearer && trust.disallow_bearer {
         return Verdict::Violation;

@@ -1,4 +1,4 @@
-//! CONNECT: records the client's options and applies the result of its login (spec 01 §4, spec 03 §3). The
+//! CONNECT: records the client's options and applies the result of its login. The
 //! connection's [`Login`] authenticates it.
 
 use super::{Client, FIRST_PING_MS, TIMER_SUBSCRIPTIONS, effective_limit};
@@ -7,8 +7,8 @@ use crate::base::logging::ConnectIdentity;
 use crate::base::logging::label::user_label;
 use crate::core::account::{Account, AccountLimits};
 use crate::core::auth::callout::Outcome;
+use crate::core::auth::jwt_user::Fetched;
 use crate::core::auth::login::{Login, LoginTrigger, Step};
-use crate::core::auth::token_user::Fetched;
 use crate::core::auth::{Denial, User};
 use crate::core::server::TOO_MANY_CONNECTIONS;
 use eventloop::Io;
@@ -36,7 +36,7 @@ impl Client {
         if let Some(cookies) = &self.cookies {
             cookies.fill_in(&mut self.login.options);
         }
-        // Outside operator mode a JWT cannot be verified, so it is ignored (spec 03).
+        // Outside operator mode a JWT cannot be verified, so it is ignored.
         if server.authenticator().operators().is_none() {
             self.login.options.jwt.clear();
         }
@@ -50,22 +50,22 @@ impl Client {
         self.update_details();
         let trigger = if first { LoginTrigger::FirstConnect } else { LoginTrigger::LaterConnect };
         let step = self.login.begin(&self.shared, trigger);
-        self.go_on(io, step);
+        self.resume(io, step);
     }
 
     /// Handles a command that arrives before CONNECT: logs in as the user for connections without credentials if
-    /// there is one, and closes the connection otherwise (spec 01 §2.9).
+    /// there is one, and closes the connection otherwise.
     pub(super) fn login_without_connect(&mut self, io: &mut Io<'_>) {
         let authenticator = self.shared.server.authenticator();
         if self.login.has_begun() || !authenticator.may_skip_connect(self.shared.kind) {
             return self.auth_violation(io, &Denial::plain());
         }
         let step = self.login.begin(&self.shared, LoginTrigger::OtherCommand);
-        self.go_on(io, step);
+        self.resume(io, step);
     }
 
     /// Carries out the login's next step. The connection is not read while the login waits.
-    pub(super) fn go_on(&mut self, io: &mut Io<'_>, step: Step) {
+    pub(super) fn resume(&mut self, io: &mut Io<'_>, step: Step) {
         match step {
             Step::Waits => io.pause(),
             Step::Granted(trigger, user) => self.logged_in(io, user.as_ref(), trigger),
@@ -88,7 +88,7 @@ impl Client {
     pub fn account_fetched(&mut self, io: &mut Io<'_>, fetched: Fetched) {
         if let Some(step) = self.login.account_fetched(&self.shared, fetched) {
             io.resume();
-            self.go_on(io, step);
+            self.resume(io, step);
         }
     }
 
@@ -96,15 +96,15 @@ impl Client {
     pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
         if let Some(step) = self.login.password_checked(&self.shared, matches) {
             io.resume();
-            self.go_on(io, step);
+            self.resume(io, step);
         }
     }
 
     /// Resumes the login after the auth callout responded or timed out.
-    pub fn callout_answered(&mut self, io: &mut Io<'_>, outcome: Outcome) {
-        if let Some(step) = self.login.callout_answered(&self.shared, outcome) {
+    pub fn callout_replied(&mut self, io: &mut Io<'_>, outcome: Outcome) {
+        if let Some(step) = self.login.callout_replied(&self.shared, outcome) {
             io.resume();
-            self.go_on(io, step);
+            self.resume(io, step);
         }
     }
 
@@ -148,7 +148,7 @@ impl Client {
         self.set_rate_limit(user);
         self.limits.auth_pending = false;
         self.update_details();
-        self.tell_connected();
+        self.notify_connected();
         if !self.shared.speaks_nats() {
             self.describe(false);
         } else if trigger != LoginTrigger::OtherCommand {
@@ -199,7 +199,7 @@ impl Client {
     }
 
     /// Publishes the connect event.
-    pub(super) fn tell_connected(&self) {
+    pub(super) fn notify_connected(&self) {
         if let Some(events) = self.shared.server.events() {
             events.connected(&self.shared, &self.account);
         }

@@ -1,21 +1,21 @@
 //! A client connection: the state machine between the parser and the delivery path.
 //!
-//! One reactor owns it; other threads see only [`ClientShared`]. Implements spec 01 §3 to §9.
+//! One reactor owns it; other threads see only [`ClientShared`].
 
+mod adapter;
 pub(crate) mod changes;
-mod hosted;
 pub(crate) mod login;
-mod opening;
+mod pre_connect;
 mod read_permissions;
 mod reload;
 mod throttle;
 mod traced;
 
-pub(crate) use hosted::Standing;
+pub(crate) use adapter::LoginState;
 
 use crate::base::closed::ClosedState;
 use crate::base::format::GoDuration;
-use crate::base::info::judge_client_info;
+use crate::base::info::validate_client_info;
 use crate::base::logging::trace::Direction;
 use crate::base::process::errno::{connection_error, error_text};
 use crate::connections::server::ServerConnections;
@@ -24,24 +24,24 @@ use crate::connections::websocket::upgrade::Cookies;
 use crate::core::account::imports::shadows;
 use crate::core::account::{Account, Mapped, Mappings, StreamImport, TrafficBatch};
 use crate::core::auth::login::Login;
+use crate::core::auth::permission_cache::PermissionCache;
 use crate::core::auth::permissions::Permissions;
 use crate::core::auth::read_permissions::{Published, confine_to_bucket};
-use crate::core::auth::verdicts::Verdicts;
 use crate::core::delivery::{CachedMatch, Fanout, Kind, Message, Origin};
-use crate::core::message_trace::trigger::may_ask;
+use crate::core::message_trace::trigger::may_request;
 use crate::core::peers::ClientShared;
 use crate::core::server::Settings;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
-use eventloop::{Cause, DeadlineAction, Farewell, Input, Io, Recovery, Stall, Taken};
+use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, Taken};
 use jetstream::api::subjects::is_dead_letter_reply;
-use opening::Opening;
 use parser::client::{Limits, Op, ParseError, Parser, Pub};
+use parser::compat::quote::quote;
 use parser::encode;
-use parser::quote::quote;
 use parser::redact::redact_connect;
+use pre_connect::PreConnect;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,7 +56,7 @@ const TIMER_SUBSCRIPTIONS: u8 = 4;
 const TIMER_EXPIRY: u8 = 5;
 const TIMER_THROTTLE: u8 = 6;
 
-/// The longest base delay between CONNECT and the first PING (spec 01 §9.1).
+/// The longest base delay between CONNECT and the first PING.
 const FIRST_PING_MS: u64 = 2_000;
 /// A round-trip time older than this is measured again.
 const RTT_REFRESH: Duration = Duration::from_secs(3600);
@@ -76,12 +76,12 @@ enum Refused {
 /// What a connection with permissions checks before it publishes.
 struct PublishCheck {
     permissions: Arc<Permissions>,
-    verdicts: Verdicts,
+    verdicts: PermissionCache,
     /// Requests to JetStream need the right to subscribe to what they read.
     checks_reads: bool,
 }
 
-/// The number of cached publish permission results (spec 03 §12.2).
+/// The number of cached publish permission results.
 const PUBLISH_CACHED: usize = 128;
 
 /// A client connection.
@@ -117,13 +117,13 @@ pub struct Client {
     /// Credentials that the browser sent with the upgrade to WebSocket.
     cookies: Option<Box<Cookies>>,
     /// Set until the connection takes commands.
-    opening: Option<Box<Opening>>,
+    opening: Option<Box<PreConnect>>,
     reason: Option<ClosedState>,
 }
 
 impl PublishCheck {
     fn new(permissions: Arc<Permissions>, checks_reads: bool) -> PublishCheck {
-        PublishCheck { permissions, verdicts: Verdicts::new(PUBLISH_CACHED), checks_reads }
+        PublishCheck { permissions, verdicts: PermissionCache::new(PUBLISH_CACHED), checks_reads }
     }
 
     /// Whether the user may publish to that subject, by its allow and deny lists or by a response permission.
@@ -148,7 +148,7 @@ impl Client {
         let account = server.global_account().clone();
         shared.debug(format_args!("Client connection created"));
         shared.update_details(|d| d.account.clone_from(&account.name));
-        // At this point a full account is not an error: authentication decides (spec 01 §10).
+        // At this point a full account is not an error: authentication decides.
         let _ = account.add_client(shared.cid);
         let authenticator = server.authenticator();
         let nonce = if authenticator.needs_nonce() { server.nonce() } else { String::new() };
@@ -242,12 +242,12 @@ impl Client {
         let first = self.reason.is_none();
         let reason = *self.reason.get_or_insert(reason);
         if first {
-            self.tell_closed(reason);
+            self.notify_closed(reason);
         }
         io.close(!reason.skips_flush());
     }
 
-    fn tell_closed(&self, reason: ClosedState) {
+    fn notify_closed(&self, reason: ClosedState) {
         self.shared.debug(format_args!("Client connection closed: {}", reason.text()));
     }
 
@@ -378,7 +378,7 @@ impl Client {
                 if self.login.options.pedantic && !is_valid_literal_subject(line.subject) {
                     self.send_error(io, "Invalid Publish Subject");
                     if line.repeated {
-                        // The reference checks a publish twice if it is split across reads (spec 01 §2.4).
+                        // The reference checks a publish twice if it is split across reads.
                         self.send_error(io, "Invalid Publish Subject");
                     }
                 }
@@ -418,7 +418,7 @@ impl Client {
                 self.connect(io, json);
             }
             Op::Info(json) => {
-                if let Err(e) = judge_client_info(json) {
+                if let Err(e) = validate_client_info(json) {
                     self.shared.error(format_args!("{e}"));
                     self.close(io, ClosedState::ProtocolViolation);
                 }
@@ -605,7 +605,7 @@ impl Client {
         true
     }
 
-    /// Subscribes in the accounts whose streams this one imports (spec 03 §17).
+    /// Subscribes in the accounts whose streams this one imports.
     #[cold]
     fn add_shadows(&self, sub: &Arc<Subscription>, imports: &[Arc<StreamImport>]) {
         for (exporter, shadow) in shadows(&self.account, sub, imports) {
@@ -750,7 +750,7 @@ impl Client {
             let change = [p.subject, b" -> ", mapped.subject].concat();
             self.shared.trace_op(Direction::Inbound, "MAPPING", Some(&change));
         }
-        if may_ask(p.header()) {
+        if may_request(p.header()) {
             return self.publish_traced(p.subject, fanout, own, io, input, &mapped, trace);
         }
         self.publish_untraced(fanout, own, io, input, &mapped, trace);
@@ -766,7 +766,7 @@ impl Client {
         p: &Pub<'_>,
         trace: bool,
     ) {
-        if p.header_len > 0 && may_ask(p.header()) {
+        if p.header_len > 0 && may_request(p.header()) {
             return self.publish_traced(p.subject, fanout, own, io, input, p, trace);
         }
         self.publish_untraced(fanout, own, io, input, p, trace);
@@ -921,7 +921,7 @@ impl Client {
         self.shared.error_about(raw, format_args!("Publish Violation - Subject {subject}"));
     }
 
-    /// Sends the publisher a no-responders status (spec 01 §5.4).
+    /// Sends the publisher a no-responders status.
     #[cold]
     fn no_responders(&self, io: &mut Io<'_>, p: &Pub<'_>) {
         if let Some(sub) = self.own_subscription(p.reply) {
@@ -1039,9 +1039,9 @@ impl Client {
             }
             Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
         });
-        io.set_farewell(Farewell { code: close_code(reason), reason: reason.text() });
+        io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
         if !told {
-            self.tell_closed(reason);
+            self.notify_closed(reason);
         }
         if self.login.is_hashing() {
             server.hash_pool.forget(self.shared.peer().ip(), self.shared.cid);

@@ -6,8 +6,8 @@ use crate::core::auth::read_permissions::{self, Published, Refusal};
 use crate::core::delivery::{Fanout, OwnedMessage};
 use eventloop::Io;
 use parser::client::Pub;
+use parser::compat::quote::quote;
 use parser::encode::{self, Decimal};
-use parser::quote::quote;
 use std::sync::atomic::Ordering;
 
 impl Client {

@@ -1,4 +1,4 @@
-//! Applies a reload to a connection, which may have to be authenticated again and get new permissions (spec 02 §11.7).
+//! Applies a reload to a connection, which may have to be authenticated again and get new permissions.
 //!
 //! Where this differs from the reference:
 //! * Clients that presented a user name stay connected while it is valid, even if a single user or none is
@@ -15,7 +15,7 @@ use crate::core::auth::{Denial, User};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Io;
-use parser::quote::quote;
+use parser::compat::quote::quote;
 use std::sync::Arc;
 
 impl Client {
@@ -48,7 +48,7 @@ impl Client {
         if self.login.user().is_some_and(|user| user.is_oidc) {
             // Its token is judged again, by the new rules.
             let step = self.login.renew(&self.shared);
-            return self.go_on(io, step);
+            return self.resume(io, step);
         }
         if let Some(user) = self.login.user().cloned().filter(|_| self.login.options.jwt.is_empty())
         {
@@ -63,7 +63,7 @@ impl Client {
             return self.close(io, ClosedState::ClientClosed);
         }
         let step = self.login.renew(&self.shared);
-        self.go_on(io, step);
+        self.resume(io, step);
     }
 
     /// Whether the user is configured in another account now, or not at all although users are.
@@ -95,7 +95,7 @@ impl Client {
         self.limits.auth_pending = false;
         self.mappings = self.account.mappings();
         self.memo = None;
-        self.tell_connected();
+        self.notify_connected();
         self.drop_denied_subscriptions(io);
         if self.account.has_stream_imports() || self.shared.traits().has_shadows() {
             self.renew_shadows();

@@ -34,9 +34,9 @@ pub(super) struct Throttle {
 }
 
 struct Waiting {
-    /// The limiter that the message waits for; `asked` counts the limiters that it has already reserved from.
+    /// The limiter that the message waits for; `requested` counts the limiters that it has already reserved from.
     limiter: Arc<Limiter>,
-    asked: usize,
+    requested: usize,
     until: Instant,
 }
 
@@ -117,7 +117,7 @@ impl Client {
         let stream = throttle.stream.as_ref().and_then(|(_, limiter)| limiter.as_ref());
         let limiters = [throttle.user.as_ref(), throttle.account.as_ref(), stream];
         let now = throttle.now;
-        let mut asked = 0;
+        let mut requested = 0;
         if let Some(waiting) = throttle.waiting.take() {
             // A limit that was changed or removed is not waited for any longer.
             let holds = limiters.iter().flatten().any(|own| Arc::ptr_eq(own, &waiting.limiter));
@@ -126,15 +126,16 @@ impl Client {
                 (throttle.waiting, throttle.was_paused) = (Some(waiting), true);
                 return false;
             }
-            asked = waiting.asked - usize::from(!holds);
+            requested = waiting.requested - usize::from(!holds);
         }
-        for (at, limiter) in limiters.into_iter().enumerate().skip(asked) {
+        for (at, limiter) in limiters.into_iter().enumerate().skip(requested) {
             let Some(limiter) = limiter else { continue };
             let wait = limiter.reserve(bytes, now);
             if !wait.is_zero() {
                 pause(io, wait);
                 let until = now.checked_add(wait).unwrap_or(now);
-                throttle.waiting = Some(Waiting { limiter: limiter.clone(), asked: at + 1, until });
+                throttle.waiting =
+                    Some(Waiting { limiter: limiter.clone(), requested: at + 1, until });
                 throttle.was_paused = true;
                 self.shared.update_details(|details| {
                     details.rate_limit.get_or_insert_default().delays += 1

@@ -1,15 +1,15 @@
-//! Publishing a message that asks to be traced (spec 04 §10).
+//! Publishing a message that asks to be traced.
 
 use super::{Client, Refused};
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::{Fanout, Kind, Origin, OwnedMessage};
-use crate::core::message_trace::trigger::may_ask;
+use crate::core::message_trace::trigger::may_request;
 use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
 use crate::core::peers::ClientShared;
 use eventloop::{Input, Io};
 use parser::client::{ParseError, Pub};
+use parser::compat::quote::quote;
 use parser::headers;
-use parser::quote::quote;
 
 /// Describes a client as the ingress of a trace. `error` writes to its log.
 fn ingress_of<'a>(
@@ -122,7 +122,7 @@ impl Client {
         let server = self.shared.server.clone();
         let rest = bytes.get(*payload_start..).unwrap_or_default();
         let header = rest.get(..*header_len as usize).unwrap_or(rest);
-        if server.events().is_none() || !may_ask(header) {
+        if server.events().is_none() || !may_request(header) {
             return;
         }
         let subject = arg.split(u8::is_ascii_whitespace).find(|word| !word.is_empty());

@@ -7,7 +7,7 @@ use super::request::{Action, Body, Credentials, Failure, Head};
 use super::responder::{Awaited, Encoder, Responder};
 use crate::base::closed::ClosedState;
 use crate::base::jwt::decode_user;
-use crate::connections::client::{Client, Standing, TIMER_AUTH, TIMER_PING};
+use crate::connections::client::{Client, LoginState, TIMER_AUTH, TIMER_PING};
 use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
 use crate::core::delivery::Fanout;
@@ -138,7 +138,7 @@ impl Connection {
             io.add_layer(Box::new(Encoder(self.responder.clone())));
         }
         let mut rest = bytes.get(pos..).unwrap_or_default();
-        while self.client.standing() == Standing::In {
+        while self.client.standing() == LoginState::In {
             match self.step(fanout, traffic, io, &mut rest) {
                 Ok(true) => {}
                 Ok(false) => break,
@@ -146,7 +146,7 @@ impl Connection {
             }
         }
         let used = bytes.len() - rest.len();
-        let is_logging_in = self.client.standing() == Standing::Waits;
+        let is_logging_in = self.client.standing() == LoginState::Waits;
         if is_logging_in {
             io.pause();
         }

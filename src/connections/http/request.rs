@@ -4,7 +4,7 @@
 //! no subject, queue group or header can hold a blank or a line end that would begin another command.
 
 use crate::base::config::text::parse_duration;
-use crate::base::query::{Query, percent_decode};
+use crate::base::http::query::{Query, percent_decode};
 use ::sublist::subject::{is_valid_publish_subject, is_valid_subject};
 use data_encoding::BASE64;
 use std::time::Duration;

@@ -6,7 +6,7 @@
 
 use super::request::{Failure, HEADER_PREFIX, strip_prefix};
 use data_encoding::BASE64;
-use eventloop::{Chunk, Decoded, Farewell, Layer, Staged};
+use eventloop::{Chunk, CloseReason, Decoded, Layer, Staged};
 use parking_lot::Mutex;
 use parser::headers;
 use serde_json::{Map, Value, json};
@@ -310,8 +310,8 @@ impl Responder {
 
 /// Extracts header and payload from a message get response, adding the fields that a direct get would have.
 fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
-    let answer: Value = serde_json::from_slice(json).unwrap_or_default();
-    let (error, message) = (&answer["error"], &answer["message"]);
+    let response: Value = serde_json::from_slice(json).unwrap_or_default();
+    let (error, message) = (&response["error"], &response["message"]);
     if !message.is_object() {
         let text = error["description"].as_str().unwrap_or("not an answer of JetStream");
         return Err(Failure::new(if error["code"] == 404 { 404 } else { 502 }, text));
@@ -343,8 +343,8 @@ impl Layer for Encoder {
         chunks.extend((!output.is_empty()).then(|| Chunk::Shared(output.into())));
     }
 
-    fn close(&mut self, farewell: &Farewell, chunks: &mut Staged) {
-        self.0.lock().fail(&Failure::new(503, farewell.reason), true);
+    fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged) {
+        self.0.lock().fail(&Failure::new(503, close_reason.reason), true);
         self.encode(chunks, &mut drop);
     }
 }

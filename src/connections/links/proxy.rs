@@ -1,6 +1,6 @@
-//! Connecting through an HTTP proxy (spec 05 §8.4): leafnodes in networks without another way out.
+//! Connecting through an HTTP proxy: leafnodes in networks without another way out.
 
-use super::dialing::dial;
+use super::dial::dial;
 use crate::base::config::options::leafnode::HttpProxyOptions;
 use crate::base::config::url::Url;
 use data_encoding::BASE64;
@@ -19,13 +19,13 @@ pub fn dial_through(
     proxy: &HttpProxyOptions,
     target: &str,
     random: u64,
-    patience: Duration,
+    limiter: Duration,
 ) -> Result<(TcpStream, SocketAddr), String> {
     let url = Url::parse(proxy.url.expose())?;
     let own = u64::try_from(proxy.timeout.as_nanos()).unwrap_or(0);
-    let patience = if own > 0 { Duration::from_nanos(own) } else { patience };
-    let deadline = Instant::now() + patience;
-    let dialed = dial(&url.host, random, patience, |_| false);
+    let limiter = if own > 0 { Duration::from_nanos(own) } else { limiter };
+    let deadline = Instant::now() + limiter;
+    let dialed = dial(&url.host, random, limiter, |_| false);
     let (mut stream, address) =
         dialed.map_err(|error| format!("failed to connect to proxy: {error}"))?;
     let failed = |what: &str, error: std::io::Error| format!("proxy CONNECT {what}: {error}");
@@ -38,10 +38,10 @@ pub fn dial_through(
         request.push_str("\r\n");
     }
     request.push_str("\r\n");
-    stream.set_write_timeout(Some(patience)).map_err(|e| failed("failed", e))?;
+    stream.set_write_timeout(Some(limiter)).map_err(|e| failed("failed", e))?;
     stream.write_all(request.as_bytes()).map_err(|e| failed("could not be sent", e))?;
     let head = read_head(&mut stream, deadline)?;
-    judge(&head)?;
+    validate(&head)?;
     stream.set_nonblocking(true).map_err(|e| failed("failed", e))?;
     Ok((stream, address))
 }
@@ -67,7 +67,7 @@ fn read_head(stream: &mut TcpStream, deadline: Instant) -> Result<Vec<u8>, Strin
     Ok(head)
 }
 
-fn judge(head: &[u8]) -> Result<(), String> {
+fn validate(head: &[u8]) -> Result<(), String> {
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut response = httparse::Response::new(&mut headers);
     match response.parse(head) {
@@ -86,10 +86,10 @@ mod tests {
 
     #[test]
     fn only_success_opens_the_way() {
-        let judged = |head: &str| judge(head.as_bytes());
-        assert_eq!(judged("HTTP/1.1 200 Connection established\r\n\r\n"), Ok(()));
-        let refused = judged("HTTP/1.1 407 Proxy Authentication Required\r\nA: b\r\n\r\n");
+        let validated = |head: &str| validate(head.as_bytes());
+        assert_eq!(validated("HTTP/1.1 200 Connection established\r\n\r\n"), Ok(()));
+        let refused = validated("HTTP/1.1 407 Proxy Authentication Required\r\nA: b\r\n\r\n");
         assert_eq!(refused, Err("proxy CONNECT failed: 407 Proxy Authentication Required".into()));
-        assert!(judged("nonsense\r\n\r\n").is_err());
+        assert!(validated("nonsense\r\n\r\n").is_err());
     }
 }

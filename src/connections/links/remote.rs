@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 /// Minimum interval between attempts to fetch an account.
 const FETCH_AGAIN: Duration = Duration::from_secs(1);
 
-/// The most subscriptions of a closed link that its reactor removes itself: a few milliseconds of work.
+/// The maximum number of subscriptions of a closed link that its reactor removes itself: a few milliseconds of work.
 const MAX_FORGOTTEN_IN_A_TURN: usize = 8192;
 
 /// An account that the peer has named.

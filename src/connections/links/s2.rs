@@ -1,5 +1,5 @@
 //! The layer of compression between a connection's socket and its protocol: routes and leafnodes that have
-//! agreed on it exchange S2 frames (spec 05 §3.4).
+//! agreed on it exchange S2 frames.
 //!
 //! Each flush is encoded as complete blocks, so that no output is held back. Input is decompressed one block at a
 //! time, as fast as the protocol consumes it. Compressors are thread-local, and an idle connection keeps no buffer.
@@ -7,7 +7,7 @@
 use crate::core::peers::compression::Level;
 use bytes::Bytes;
 use cluster::links::compression::Mode;
-use eventloop::{Chunk, Decoded, Farewell, Framer, Layer, Staged};
+use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -184,7 +184,7 @@ impl Layer for Compression {
                 (self.input, self.output, self.given) = (Vec::new(), Vec::new(), 0);
             }
         }
-        Ok(Decoded { filled, more, answers: false, ended: false })
+        Ok(Decoded { filled, more, responses: false, ended: false })
     }
 
     fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
@@ -236,7 +236,7 @@ impl Layer for Compression {
         (self.begun && self.level.get() == Mode::Uncompressed).then_some(frame)
     }
 
-    fn close(&mut self, _farewell: &Farewell, _chunks: &mut Staged) {}
+    fn close(&mut self, _farewell: &CloseReason, _chunks: &mut Staged) {}
 }
 
 /// Compresses a block, if that makes it shorter.

@@ -35,7 +35,7 @@ pub struct LinkTls {
 }
 
 /// Returns whether the peer's certificate names the configured user or a known server, or `None` if a password
-/// decides instead (spec 03 §5.3).
+/// decides instead.
 pub fn certificate_decides(
     tls: Option<&TlsOptions>,
     secured: Option<&TlsState>,
@@ -84,7 +84,7 @@ impl LinkTls {
     /// Builds the configuration for both sides from a TLS block. `urls` are the configured servers, and `kind`
     /// names the link in errors.
     ///
-    /// If this server staples its OCSP status, peers need a good status too (spec 03 §10). A dialed peer must
+    /// If this server staples its OCSP status, peers need a good status too. A dialed peer must
     /// staple it. The TLS library accepts no staple from a TLS client, so for an accepted peer its responder is
     /// asked instead.
     ///

@@ -1,10 +1,10 @@
-//! Tracing of messages received from other servers (spec 04 §10): each server reports what it does with them.
+//! Tracing of messages received from other servers: each server reports what it does with them.
 
-use super::common::Common;
+use super::state::LinkState;
 use crate::base::logging::Level;
 use crate::core::account::Account;
 use crate::core::delivery::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::core::message_trace::trigger::may_ask;
+use crate::core::message_trace::trigger::may_request;
 use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
 use eventloop::Io;
 use parser::{encode, headers};
@@ -13,10 +13,11 @@ use std::sync::Arc;
 /// Whether a message may request a trace. A cheap check with false positives.
 #[inline]
 pub fn may_be_traced(message: &Message<'_>) -> bool {
-    message.header_len > 0 && message.payload_crlf.get(..message.header_len).is_some_and(may_ask)
+    message.header_len > 0
+        && message.payload_crlf.get(..message.header_len).is_some_and(may_request)
 }
 
-impl Common {
+impl LinkState {
     /// Delivers a message that may request a trace. `original` is its subject before the account's mappings, and
     /// `may_publish` returns whether the peer may use a subject as the trace destination.
     #[expect(clippy::too_many_arguments)] // Those of a delivery, and three about the trace.

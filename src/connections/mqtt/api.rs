@@ -1,4 +1,4 @@
-//! The JetStream API requests and responses that MQTT sessions need (spec 09 §19).
+//! The JetStream API requests and responses that MQTT sessions need.
 //!
 //! Requests go through the account like those of any client, so that JetStream may be on another server.
 
@@ -269,7 +269,7 @@ pub struct Cluster {
 /// A JetStream API response. Each request type fills some of the fields.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Answer {
+pub struct ApiResponse {
     error: Option<ApiError>,
     /// For a publish: the stream sequence of the message.
     pub seq: Option<u64>,
@@ -288,21 +288,21 @@ pub struct Answer {
     pub total: u64,
 }
 
-impl Answer {
+impl ApiResponse {
     /// Parses a response.
     ///
     /// # Errors
     /// The response is an API error or is malformed.
-    pub fn read(json: &[u8]) -> Result<Answer, Failure> {
+    pub fn read(json: &[u8]) -> Result<ApiResponse, Failure> {
         if json.trim_ascii_start().starts_with(b"[") {
             return Err(Failure::Other("answer is no object".to_owned()));
         }
-        let answer: Option<Answer> =
+        let response: Option<ApiResponse> =
             serde_json::from_slice(json).map_err(|error| Failure::Other(error.to_string()))?;
-        let mut answer = answer.ok_or_else(|| Failure::Other("empty answer".to_owned()))?;
-        match answer.error.take() {
+        let mut response = response.ok_or_else(|| Failure::Other("empty answer".to_owned()))?;
+        match response.error.take() {
             Some(error) => Err(Failure::Refused(error)),
-            None => Ok(answer),
+            None => Ok(response),
         }
     }
 
@@ -320,19 +320,22 @@ mod tests {
     #[test]
     fn answers_without_sense_are_failures() {
         for poison in ["null", "", "[]", "5", "{", r#"{"error":5}"#] {
-            assert!(matches!(Answer::read(poison.as_bytes()), Err(Failure::Other(_))), "{poison}");
+            assert!(
+                matches!(ApiResponse::read(poison.as_bytes()), Err(Failure::Other(_))),
+                "{poison}"
+            );
         }
-        let empty = Answer::read(b"{}").unwrap();
+        let empty = ApiResponse::read(b"{}").unwrap();
         assert_eq!((empty.seq, empty.message, empty.total), (None, None, 0));
         let json = br#"{"error":{"code":404,"err_code":10037,"description":"no message found"}}"#;
-        let refused = Answer::read(json).unwrap_err();
+        let refused = ApiResponse::read(json).unwrap_err();
         assert!(refused.is(code::NO_MESSAGE));
         assert_eq!(refused.to_string(), "no message found (10037)");
     }
 
     #[test]
     fn answers_are_read() {
-        let read = |json: &str| Answer::read(json.as_bytes()).unwrap();
+        let read = |json: &str| ApiResponse::read(json.as_bytes()).unwrap();
         assert_eq!(read(r#"{"stream":"S","seq":7,"domain":"hub"}"#).seq, Some(7));
         let json =
             r#"{"type":"t","message":{"subject":"a","seq":3,"hdrs":"TkFUUw==","data":"aGk="}}"#;

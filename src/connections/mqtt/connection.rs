@@ -1,22 +1,21 @@
-//! A connection that speaks MQTT: the state machine between packets and the delivery path
-//! (spec 09 §13 to §15 and §32).
+//! A connection that speaks MQTT: the state machine between packets and the delivery path.
 //!
 //! One reactor owns the connection. It owns a [`Client`] for everything it shares with other clients: TLS, login,
 //! account, permissions and monitoring. When it needs JetStream (for its session after CONNECT, for SUBSCRIBE and
 //! for UNSUBSCRIBE), it pauses ([`Io::pause`]) until an [`Event`] arrives. Publishing does not pause it
-//! ([`publishing`](super::publishing)).
+//! ([`publishing`](super::publish)).
 
-use super::hub::{Hub, Names};
 use super::names::IdHash;
-use super::publishing::{Lazy, Staged, Target};
+use super::publish::{Lazy, Staged, Target};
 use super::record::is_shared_ack;
+use super::service::{MqttService, Names};
 use super::session::Session;
-use super::sessions::{self, Leave, Order, Outcome, Work};
-use super::subscribing::Subscribing;
+use super::sessions::{self, Command, Leave, Outcome, Work};
+use super::subscribe::Subscribing;
 use super::trace;
 use crate::base::closed::ClosedState;
 use crate::base::jwt::decode_user;
-use crate::connections::client::{Client, Standing};
+use crate::connections::client::{Client, LoginState};
 use crate::connections::server::Reloaded;
 use crate::connections::server::ServerConnections;
 use crate::core::account::TrafficBatch;
@@ -59,13 +58,13 @@ pub enum Event {
         what: u8,
         /// Its packet id.
         id: u16,
-        /// The answer.
-        answer: Box<[u8]>,
+        /// The reply.
+        response: Box<[u8]>,
     },
 }
 
 /// Per-reactor resources that a connection borrows.
-pub struct Tools<'a> {
+pub struct ReactorContext<'a> {
     /// The thread's delivery context.
     pub fanout: &'a mut Fanout,
     /// The traffic counters of the current reactor pass.
@@ -125,7 +124,7 @@ pub(super) struct Will {
 /// The state machine of one MQTT client connection.
 pub struct Connection {
     pub(super) client: Client,
-    pub(super) hub: Arc<Hub>,
+    pub(super) hub: Arc<MqttService>,
     stage: Stage,
     pub(super) peer: Option<Box<Peer>>,
     pub(super) session: Option<Arc<Session>>,
@@ -150,7 +149,7 @@ impl Connection {
     /// A connection that was just accepted; see [`Client::accepted`].
     pub fn accepted(
         server: Arc<ServerConnections>,
-        hub: Arc<Hub>,
+        hub: Arc<MqttService>,
         shared: Arc<ClientShared>,
         settings: &Settings,
         room: bool,
@@ -198,8 +197,8 @@ impl Connection {
     /// Reacts if the client has just logged in or begun to close.
     fn follow(&mut self, io: &mut Io<'_>) {
         match (self.client.standing(), self.stage) {
-            (Standing::Ends(reason), _) => self.say_end(io, reason_of(reason)),
-            (Standing::In, Stage::LogsIn) => self.look_for_session(io),
+            (LoginState::Ends(reason), _) => self.say_end(io, reason_of(reason)),
+            (LoginState::In, Stage::LogsIn) => self.look_for_session(io),
             _ => {}
         }
     }
@@ -259,13 +258,13 @@ impl Connection {
     /// Parses and handles the packets in the received bytes.
     pub fn input(
         &mut self,
-        tools: &mut Tools<'_>,
+        tools: &mut ReactorContext<'_>,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
     ) -> Taken {
         let bytes = input.bytes();
         let taken = |used, wanted, more| Taken { used, wanted, more, secure: false };
-        if matches!(self.client.standing(), Standing::Ends(_)) {
+        if matches!(self.client.standing(), LoginState::Ends(_)) {
             return taken(bytes.len(), 1, false);
         }
         let mut pos = 0;
@@ -350,7 +349,7 @@ impl Connection {
 
     fn packet(
         &mut self,
-        tools: &mut Tools<'_>,
+        tools: &mut ReactorContext<'_>,
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         frame: Frame<'_>,
@@ -468,17 +467,17 @@ impl Connection {
             expiry: peer.expiry,
         };
         io.pause();
-        if !self.order(Work::Connect(connect)) {
+        if !self.command(Work::Connect(connect)) {
             self.cannot_connect(io, "server is shutting down");
         }
     }
 
     /// Sends an order to the account's session engine. Returns `false` if its thread has stopped.
-    pub(super) fn order(&self, work: Work) -> bool {
+    pub(super) fn command(&self, work: Work) -> bool {
         let Some(peer) = &self.peer else { return false };
         let connection = self.shared().cid;
-        let order = Order { connection, session: peer.hash, work };
-        self.hub.order(self.client.account(), order)
+        let command = Command { connection, session: peer.hash, work };
+        self.hub.command(self.client.account(), command)
     }
 
     fn cannot_connect(&mut self, io: &mut Io<'_>, text: &str) {
@@ -488,16 +487,16 @@ impl Connection {
     }
 
     /// Handles an event from another thread.
-    pub fn event(&mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, event: Event) {
-        if matches!(self.client.standing(), Standing::Ends(_)) {
+    pub fn event(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, event: Event) {
+        if matches!(self.client.standing(), LoginState::Ends(_)) {
             return;
         }
         self.target.look_again(&self.client);
         match event {
             Event::Outcome(outcome) => self.outcome(io, outcome),
-            Event::Answer { what, id, answer } => {
+            Event::Answer { what, id, response } => {
                 let mut own = TrafficBatch::default();
-                self.answered(tools, &mut own, io, what, id, &answer);
+                self.replied(tools, &mut own, io, what, id, &response);
                 let at = io.stager.wall_nanos;
                 self.client.count_traffic(tools.fanout, &own, tools.traffic, at);
             }
@@ -682,7 +681,7 @@ impl Connection {
     }
 
     /// Cleans up after the connection has closed: publishes the will and releases the session.
-    pub fn closed(mut self, tools: &mut Tools<'_>, io: &mut Io<'_>, cause: &Cause) {
+    pub fn closed(mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, cause: &Cause) {
         let account = self.client.account().clone();
         let shared = self.shared().clone();
         let replaced = shared.wanted_end() == Some(ClosedState::DuplicateClientId);
@@ -709,15 +708,15 @@ impl Connection {
             // is back, or gives them to another member of the group. A session that ends takes its own consumers along.
             let acks = session.deliveries().give_back();
             for ack in acks.into_iter().filter(|ack| !leave.ends || is_shared_ack(ack)) {
-                super::publishing::send(tools, io, &account, &ack, b"", b"", b"-NAK");
+                super::publish::send(tools, io, &account, &ack, b"", b"", b"-NAK");
             }
             io.hand_over_now();
         }
         if let Some(peer) = peer {
             let work = Work::Leave(leave);
-            let order = Order { connection: shared.cid, session: peer.hash, work };
+            let command = Command { connection: shared.cid, session: peer.hash, work };
             // This fails only at shutdown, when the thread has stopped.
-            let _ = hub.order(&account, order);
+            let _ = hub.command(&account, command);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a session has sent and its client has not acknowledged yet (spec 09 §21).
+//! What a session has sent and its client has not acknowledged yet.
 //!
 //! An engine without sockets: JetStream's thread offers messages, and the connection's reactor reports the client's
 //! acknowledgements. It lives as long as the connection. Messages still unacknowledged at the end are returned to

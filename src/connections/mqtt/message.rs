@@ -1,4 +1,4 @@
-//! The NATS headers that carry an MQTT message's QoS, flags and properties (spec 09 §18 and §32).
+//! The NATS headers that carry an MQTT message's QoS, flags and properties.
 //!
 //! ```text
 //! NATS/1.0 CR LF
@@ -38,7 +38,7 @@ pub const PLAIN_HEADER_BYTES: usize = START.len() + 5;
 
 /// The header contents other than QoS and flags.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Extra<'a> {
+pub struct MessageProperties<'a> {
     /// The properties of its PUBLISH.
     pub properties: Properties<'a>,
     /// Whether to write the response topic as a header. Live messages carry it as the reply subject instead.
@@ -49,7 +49,7 @@ pub struct Extra<'a> {
     pub lines: &'a [u8],
 }
 
-impl Extra<'_> {
+impl MessageProperties<'_> {
     /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.properties.is_empty() && self.publisher.is_empty() && self.lines.is_empty()
@@ -64,7 +64,7 @@ fn put(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 
 /// Appends the header of a message to subscribers, or of its stored copy.
 #[inline]
-pub fn put_header(out: &mut Vec<u8>, published: Published, extra: &Extra<'_>) {
+pub fn put_header(out: &mut Vec<u8>, published: Published, extra: &MessageProperties<'_>) {
     out.extend_from_slice(START);
     out.push(b'0' + published.qos as u8);
     if published.retain {
@@ -82,7 +82,7 @@ pub fn put_staged_header(
     published: Published,
     subject: &[u8],
     original: &[u8],
-    extra: &Extra<'_>,
+    extra: &MessageProperties<'_>,
 ) {
     out.extend_from_slice(START);
     out.push(b'0' + published.qos as u8);
@@ -103,7 +103,7 @@ fn put_flags(out: &mut Vec<u8>, published: Published) {
 }
 
 /// Appends the properties of MQTT 5 as headers.
-pub fn put_extra(out: &mut Vec<u8>, extra: &Extra<'_>) {
+pub fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
     if extra.is_empty() {
         return;
     }
@@ -159,7 +159,7 @@ pub fn staged_subjects(header: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((subject, headers::get(header, MAPPED).unwrap_or_default()))
 }
 
-/// The properties of a staged message, as [`Extra::lines`].
+/// The properties of a staged message, as [`MessageProperties::lines`].
 pub fn property_lines(header: &[u8]) -> Vec<u8> {
     let mut lines = Vec::new();
     for (name, value) in headers::fields(header) {
@@ -262,13 +262,13 @@ mod tests {
     #[test]
     fn plain_messages_have_the_references_header() {
         let mut header = Vec::new();
-        put_header(&mut header, PLAIN, &Extra::default());
+        put_header(&mut header, PLAIN, &MessageProperties::default());
         assert_eq!(text(&header), "NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n");
         assert_eq!(header.len(), PLAIN_HEADER_BYTES);
         assert_eq!(published(&header), Some(PLAIN));
         header.clear();
         let retained = Published { qos: QoS::AtMostOnce, retain: true };
-        put_header(&mut header, retained, &Extra::default());
+        put_header(&mut header, retained, &MessageProperties::default());
         assert_eq!(text(&header), "NATS/1.0\r\nNmqtt-Pub:01\r\n\r\n");
         assert_eq!(published(&header), Some(retained));
     }
@@ -277,7 +277,7 @@ mod tests {
     fn staged_messages_have_the_references_header() {
         let mut header = Vec::new();
         let retained = Published { qos: QoS::ExactlyOnce, retain: true };
-        put_staged_header(&mut header, retained, b"a.b", b"c", &Extra::default());
+        put_staged_header(&mut header, retained, b"a.b", b"c", &MessageProperties::default());
         let expected = "NATS/1.0\r\nNmqtt-Pub:25\r\nNmqtt-Subject:a.b\r\nNmqtt-Mapped:c\r\n\r\n";
         assert_eq!(text(&header), expected);
         assert_eq!(published(&header), Some(retained));
@@ -316,7 +316,7 @@ mod tests {
         ];
         with_properties(&sent, |properties| {
             let mut header = Vec::new();
-            let extra = Extra { properties, ..Extra::default() };
+            let extra = MessageProperties { properties, ..MessageProperties::default() };
             put_header(&mut header, PLAIN, &extra);
             assert!(headers::get(&header, b"plant").is_some_and(|value| value == b"north"));
             assert!(headers::get_ignore_case(&header, b"Nats-Msg-Id").is_none());
@@ -330,7 +330,8 @@ mod tests {
     fn expiry_and_publisher_are_headers() {
         with_properties(&[Property::MessageExpiryInterval(7)], |properties| {
             let mut header = Vec::new();
-            let extra = Extra { properties, publisher: b"abc", ..Extra::default() };
+            let extra =
+                MessageProperties { properties, publisher: b"abc", ..MessageProperties::default() };
             put_header(&mut header, PLAIN, &extra);
             assert_eq!(expiry(&header), Some(7));
             assert!(is_published_by(&header, b"abc") && !is_published_by(&header, b"ab"));

@@ -1,4 +1,4 @@
-//! What sessions, streams and subjects of MQTT are called in NATS (spec 09 §16.1 and §19). All names
+//! What sessions, streams and subjects of MQTT are called in NATS. All names
 //! are the reference's: its servers use the same streams and consumers.
 
 pub use crate::core::peers::mqtt::MESSAGES_PREFIX;

@@ -1,4 +1,4 @@
-//! The destinations of an MQTT client's subscriptions, which turn NATS messages into MQTT packets (spec 09 §21).
+//! The destinations of an MQTT client's subscriptions, which turn NATS messages into MQTT packets.
 //!
 //! All of this runs on the thread that delivers, which writes the packet into the client's stage: a reactor for
 //! messages with QoS 0, JetStream's thread for the others and for acknowledgements.
@@ -19,7 +19,7 @@ use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use bytes::Bytes;
 use eventloop::Stager;
-use jetstream::consumers::subjects::AckInfo;
+use jetstream::consumer::subjects::AckInfo;
 use parser::mqtt::encode::{self, PublishHead, put_properties};
 use parser::mqtt::topic::from_subject;
 use parser::mqtt::{PacketId, Property, QoS, Version, packet_type};
@@ -107,7 +107,7 @@ pub enum Receiver {
     Consumer(Arc<Session>, Arc<Filter>, u64),
     /// Stored PUBREL packets that the client has not acknowledged.
     Releases(Arc<Session>),
-    /// JetStream's answers to clients that publish.
+    /// JetStream's replies to clients that publish.
     Answers(Arc<Publishers>),
 }
 
@@ -267,7 +267,7 @@ impl MqttReceiver for Receiver {
                 true
             }
             Receiver::Answers(publishers) => {
-                answer(publishers, stager, message);
+                respond(publishers, stager, message);
                 true
             }
         }
@@ -534,13 +534,13 @@ fn acknowledge(fanout: &mut Fanout, stager: &mut Stager, account: &Account, repl
 }
 
 /// Whether JetStream has refused a message only because too many wait, so that the client should send it again.
-pub(super) fn is_overloaded(answer: &[u8]) -> bool {
-    memchr::memmem::find(answer, br#""err_code":10167"#).is_some()
+pub(super) fn is_overloaded(response: &[u8]) -> bool {
+    memchr::memmem::find(response, br#""err_code":10167"#).is_some()
 }
 
 /// Handles JetStream's response to a client's request. The subject's last token holds the request kind and the
 /// packet id; the token before it is the connection id.
-fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
+fn respond(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     let mut tokens = message.subject.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
     let Some((what, digits)) = last.split_first() else { return };
@@ -576,7 +576,7 @@ fn answer(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     // The next step runs on the connection's reactor.
     let client = &session.client;
     if let Some(reactor) = session.reactors.get(client.reactor) {
-        let event = Event::Answer { what: *what, id, answer: payload.into() };
+        let event = Event::Answer { what: *what, id, response: payload.into() };
         reactor.send(worker::Message::Mqtt(client.token(), Box::new(event)));
     }
 }

@@ -1,4 +1,4 @@
-//! The record of a session, in the reference's JSON (spec 09 §16.1).
+//! The record of a session, in the reference's JSON.
 //!
 //! A reference server can read and rewrite the record. MQTT 5 state has a field of its own, which such a server
 //! drops; it does not serve MQTT 5 clients.

@@ -20,7 +20,7 @@ pub struct Releases {
 }
 
 impl Releases {
-    /// Notes the release of a staged message. Returns whether it is the first.
+    /// Records the release of a staged message. Returns whether it is the first.
     pub fn is_first(&self, account: u32, staged: &StoredMessage) -> bool {
         let key = self.hasher.hash_one((account, &staged.subject, staged.seq, &staged.time));
         let [newer, older] = &mut *self.generations.lock();

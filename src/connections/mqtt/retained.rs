@@ -1,4 +1,4 @@
-//! Retained messages as they are stored (spec 09 §22).
+//! Retained messages as they are stored.
 //!
 //! ```text
 //! NATS/1.0 CR LF
@@ -12,7 +12,7 @@
 //!
 //! Older servers stored JSON without any header.
 
-use super::message::{Extra, put_extra};
+use super::message::{MessageProperties, put_extra};
 use data_encoding::BASE64;
 use parser::headers::{self, VERSION_LINE};
 use parser::mqtt::QoS;
@@ -34,7 +34,7 @@ pub struct NewRetained<'a> {
     /// The user that published it, or empty.
     pub source: &'a str,
     /// Properties of MQTT 5.
-    pub extra: Extra<'a>,
+    pub extra: MessageProperties<'a>,
 }
 
 impl NewRetained<'_> {
@@ -138,7 +138,7 @@ mod tests {
 
     fn new(qos: QoS) -> NewRetained<'static> {
         let (topic, origin, source) = ("a/b", "srvhash1", "alice");
-        NewRetained { topic, qos, origin, source, extra: Extra::default() }
+        NewRetained { topic, qos, origin, source, extra: MessageProperties::default() }
     }
 
     #[test]

@@ -146,7 +146,7 @@ impl Session {
         (confirmed, confirmed == self.sent.load(Ordering::Relaxed))
     }
 
-    /// Notes that this packet is stored twice and may be acknowledged only after both confirmations.
+    /// Records that this packet is stored twice and may be acknowledged only after both confirmations.
     pub fn await_both(&self, id: u16) {
         self.doubly.lock().push(id);
     }

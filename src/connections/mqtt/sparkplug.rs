@@ -1,5 +1,5 @@
 //! Sparkplug B support: birth messages are retained as certificates, and death messages are stamped with their
-//! delivery time (spec 09 §25).
+//! delivery time.
 
 /// The Sparkplug message type of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Protocol traces of MQTT, worded as the reference does (spec 09 §28).
+//! Protocol traces of MQTT, worded as the reference does.
 
 use crate::base::logging::trace::Direction;
 use crate::core::peers::ClientShared;

@@ -1,4 +1,4 @@
-//! The layer of WebSocket frames between a connection's socket and its protocol (spec 09 §7 to §9).
+//! The layer of WebSocket frames between a connection's socket and its protocol.
 //!
 //! Input is unmasked in the read buffer and passed on without frame headers. Compressed messages are gathered, then
 //! inflated piece by piece as the protocol consumes them. Output is not copied: frame headers are inserted between
@@ -8,7 +8,7 @@
 //! read that followed a compressed message. An idle connection keeps none of these.
 
 use super::deflate::{InflateError, Inflating, compress};
-use eventloop::{Chunk, Decoded, Farewell, Framer, Layer, SHORT_BYTES, Staged};
+use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, SHORT_BYTES, Staged};
 use parser::websocket::{
     BINARY, CLOSE, COMPRESSED, CONTINUATION, Decoder, Event, FINAL, Header, PONG, Violation,
     close_code, close_payload, write_frame,
@@ -173,8 +173,8 @@ impl Frames {
                 write_frame(&mut self.urgent, FINAL | PONG, &payload, key);
                 Ok(Step::Nothing)
             }
-            Event::Close(answer) => {
-                self.goodbye = Some(answer.into());
+            Event::Close(response) => {
+                self.goodbye = Some(response.into());
                 Ok(Step::End)
             }
         }
@@ -196,7 +196,7 @@ impl Frames {
             return Err(text);
         }
         self.mistake = Some(text.into());
-        Ok(Decoded { filled, more: true, answers: !self.urgent.is_empty(), ended: false })
+        Ok(Decoded { filled, more: true, responses: !self.urgent.is_empty(), ended: false })
     }
 
     /// Continues decoding the backlog; the first `filled` bytes of `buffer` are already used.
@@ -243,8 +243,8 @@ impl Frames {
             }
             self.backlog = Some(backlog);
         }
-        let answers = !self.urgent.is_empty();
-        Ok(Decoded { filled, more: self.backlog.is_some(), answers, ended })
+        let responses = !self.urgent.is_empty();
+        Ok(Decoded { filled, more: self.backlog.is_some(), responses, ended })
     }
 
     /// Compresses a flush into one message.
@@ -324,7 +324,7 @@ impl Layer for Frames {
                 Err(fault) => return self.fail(fault, filled),
             }
         }
-        Ok(Decoded { filled, more: false, answers: !self.urgent.is_empty(), ended })
+        Ok(Decoded { filled, more: false, responses: !self.urgent.is_empty(), ended })
     }
 
     fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
@@ -350,10 +350,10 @@ impl Layer for Frames {
         }
     }
 
-    fn close(&mut self, farewell: &Farewell, chunks: &mut Staged) {
+    fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged) {
         let goodbye = self.goodbye.take();
-        let payload =
-            goodbye.map_or_else(|| close_payload(farewell.code, farewell.reason), Into::into);
+        let payload = goodbye
+            .map_or_else(|| close_payload(close_reason.code, close_reason.reason), Into::into);
         let mut frame = Vec::new();
         let key = self.key();
         write_frame(&mut frame, FINAL | CLOSE, &payload, key);

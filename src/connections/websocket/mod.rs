@@ -1,19 +1,19 @@
-//! Clients over WebSocket (spec 09, part A).
+//! Clients over WebSocket.
 //!
 //! * [`upgrade`]: validation of the HTTP upgrade request;
 //! * [`origin`]: which pages may connect;
-//! * [`opening`]: a connection from accept to the upgrade response;
+//! * [`pre_connect`]: a connection from accept to the upgrade response;
 //! * [`frames`]: the layer between the socket and the protocol from then on;
 //! * [`deflate`]: compression of messages;
-//! * [`dialing`]: the client side, for leafnodes that connect to a hub.
+//! * [`dial`]: the client side, for leafnodes that connect to a hub.
 //!
 //! After the upgrade, the connection is a [`Client`](crate::connections::client::Client) like any other.
 
 pub mod deflate;
-pub mod dialing;
+pub mod dial;
 pub mod frames;
-pub mod opening;
 pub mod origin;
+pub mod pre_connect;
 pub mod upgrade;
 
 use crate::base::advertise::{HostPortError, connect_urls};
@@ -108,7 +108,7 @@ impl Port {
     }
 }
 
-/// Maps a close reason to the status code of the close frame (spec 09 §8).
+/// Maps a close reason to the status code of the close frame.
 pub fn close_code(reason: ClosedState) -> u16 {
     match reason {
         ClosedState::ClientClosed => code::NORMAL,

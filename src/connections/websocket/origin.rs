@@ -1,4 +1,4 @@
-//! Checks of the `Origin` header, in which browsers name the connecting page (spec 09 §5).
+//! Checks of the `Origin` header, in which browsers name the connecting page.
 
 use crate::base::config::options::websocket::WebsocketOptions;
 use crate::base::config::url::{Url, split_host_port};

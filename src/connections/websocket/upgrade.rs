@@ -1,6 +1,6 @@
-//! The HTTP request that upgrades a connection to WebSocket, and its response (spec 09 §4 to §6).
+//! The HTTP request that upgrades a connection to WebSocket, and its response.
 //!
-//! [`Rules::judge`] decides from the head of the request alone, without I/O.
+//! [`Rules::validate`] decides from the head of the request alone, without I/O.
 
 use super::frames::Framing;
 use super::origin::Origins;
@@ -11,7 +11,7 @@ use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use data_encoding::BASE64;
 use std::net::IpAddr;
 
-/// The most headers in a request.
+/// The maximum number of headers in a request.
 const MAX_HEADERS: usize = 128;
 /// What RFC 6455 adds to the client's key.
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -177,7 +177,7 @@ impl Rules {
     ///
     /// # Errors
     /// Returns the status and the reason if the request is refused.
-    pub fn judge(&self, head: &[u8]) -> Result<Upgrade, Refusal> {
+    pub fn validate(&self, head: &[u8]) -> Result<Upgrade, Refusal> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
         match request.parse(head) {

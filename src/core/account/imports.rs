@@ -1,12 +1,12 @@
-//! Services and streams imported from other accounts (spec 03 §16 to §18).
+//! Services and streams imported from other accounts.
 //!
 //! A *stream import* has no subscription of its own: every subscription in the importing account
 //! that could match it gets a shadow in the exporting account, see [`StreamImport::shadow_subject`].
 //! A *service import* is a subscription in the importing account whose messages go on to the
-//! exporting one. Which imports an account has is decided in [`super::linking`].
+//! exporting one. Which imports an account has is decided in [`super::resolve_imports`].
 
 use super::Account;
-use super::shares::ServiceExport;
+use super::import_export::ServiceExport;
 use crate::base::config::options::account::{
     ServiceImport as WantedService, StreamImport as WantedStream,
 };
@@ -15,7 +15,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::{is_subset_match, is_valid_subject, subject_has_wildcard};
 use ::sublist::transform::{SubjectTransform, transform_tokenize, transform_untokenize};
 use ahash::RandomState;
-use parser::quote::quote;
+use parser::compat::quote::quote;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
@@ -220,7 +220,7 @@ impl StreamImport {
 }
 
 /// Creates the shadows of a subscription in `account` for its stream imports, each paired with the exporting
-/// account to subscribe in (spec 03 §17).
+/// account to subscribe in.
 pub(crate) fn shadows<'a>(
     account: &'a Arc<Account>,
     subscription: &'a Arc<Subscription>,

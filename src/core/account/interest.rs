@@ -15,7 +15,7 @@ use slab::Slab;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The most subscriptions that are counted while the interest lock is held once: about a millisecond of work.
+/// The maximum number of subscriptions that are counted while the interest lock is held once: about a millisecond of work.
 const COUNT_STEP: usize = 4096;
 /// The most scan steps of the sublist in one turn; enough to find [`COUNT_STEP`] subscriptions in a full table.
 const SCAN_STEPS: usize = 8;
@@ -147,7 +147,7 @@ impl Account {
     pub fn subscribe(&self, subscription: &Arc<Subscription>) -> Result<(), SublistError> {
         self.sublist.insert(subscription.clone())?;
         if self.interest.is_followed.load(Ordering::Relaxed) {
-            self.far.note_subscription();
+            self.far.record_subscription();
         }
         self.interest.changed([subscription], false);
         Ok(())
@@ -158,7 +158,7 @@ impl Account {
         let refused = self.sublist.insert_batch(subscriptions);
         let is_of_leafnode = |s: &Arc<Subscription>| s.link().is_some_and(|l| l.kind == Kind::Leaf);
         if subscriptions.first().is_some_and(is_of_leafnode) {
-            self.far.note_subscription();
+            self.far.record_subscription();
         }
         let added = subscriptions.iter().enumerate();
         let added = added.filter(|(at, _)| refused.binary_search(at).is_err());
@@ -238,14 +238,14 @@ impl Account {
         &self,
         follower: &Follower,
         max: usize,
-        tell: impl FnMut(Change<'_, Arc<Subscription>>) -> bool,
+        notify: impl FnMut(Change<'_, Arc<Subscription>>) -> bool,
     ) -> bool {
         let mut state = self.interest.state.lock();
         // No follower becomes idle before everything is counted, so none has to be woken for it.
         let is_counting = state.count_existing(&self.sublist);
         let State { tally, followers, idle, .. } = &mut *state;
         let Some((reader, _)) = followers.get(follower.0) else { return false };
-        let more = tally.read(reader, max, tell) || is_counting;
+        let more = tally.read(reader, max, notify) || is_counting;
         if !more && !idle.contains(&follower.0) {
             idle.push(follower.0);
         }
@@ -391,7 +391,7 @@ mod tests {
             counted += change.counts.own as usize;
             true
         }) {}
-        // The account's own one, for answers, is the one more.
+        // The account's own one, for replies, is the one more.
         assert_eq!(counted, kept.len() + 1);
     }
 }

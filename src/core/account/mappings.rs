@@ -1,4 +1,4 @@
-//! The subject mappings of an account (spec 03 §15.1).
+//! The subject mappings of an account.
 
 use crate::base::config::options::account::Mapping;
 use crate::base::config::text::quote;
@@ -80,7 +80,7 @@ struct Added {
     to_others: Pairs,
 }
 
-/// The mappings that JetStream's domain adds to every account (spec 07a §A1.6, spec 10b §9).
+/// The mappings that JetStream's domain adds to every account.
 /// They stay when the configured ones change.
 #[derive(Debug, Default)]
 pub struct DomainMappings {

@@ -1,39 +1,39 @@
 //! Accounts: the routing domains. Each has its own subscriptions, limits and counters.
 
-mod awaited;
-pub mod elsewhere;
 pub mod expiry;
-pub mod far_replies;
+pub mod gateway_replies;
+pub mod import_export;
 pub(crate) mod imports;
 pub mod interest;
-pub mod linking;
 mod mappings;
 pub mod rate_limits;
 mod registry;
+pub mod remote_connections;
+mod reply_index;
+pub mod resolve_imports;
 pub mod responses;
-pub mod shares;
 pub mod trust;
 
+pub use import_export::{Definition, ServiceExport};
 pub use imports::{ServiceImport, StreamImport};
 pub use mappings::{DOMAIN_SUBJECTS, Mapped, Mappings, Pairs};
 pub use registry::Accounts;
 pub use responses::Responses;
-pub use shares::{Definition, ServiceExport};
 
-use self::elsewhere::Elsewhere;
-use self::far_replies::FarReplies;
 use crate::core::delivery::Kind;
 use crate::core::latency::Results;
 use crate::core::message_trace::AccountDestination;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Sublist;
 use ::sublist::subject::is_subset_match;
-use awaited::Awaited;
 use expiry::Expiry;
+use gateway_replies::GatewayReplyMap;
 use imports::Shadowed;
 use jetstream::rate_limit::RateLimit;
 use mappings::DomainMappings;
 use rate_limits::RateLimits;
+use remote_connections::RemoteConnections;
+use reply_index::ReplyIndex;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -74,7 +74,7 @@ impl Default for AccountLimits {
     }
 }
 
-/// Messages and bytes, both ways. Bytes include headers and exclude line ends (spec 01 §15).
+/// Messages and bytes, both ways. Bytes include headers and exclude line ends.
 #[derive(Default)]
 pub struct Traffic {
     /// Messages received.
@@ -159,9 +159,9 @@ pub struct Account {
     /// Leafnode connections that are bound to it.
     pub leafnodes: AtomicUsize,
     /// Its connection counts on other servers.
-    pub elsewhere: Elsewhere,
+    pub remote_connections: RemoteConnections,
     /// The return routes of replies to other clusters.
-    pub far: FarReplies,
+    pub far: GatewayReplyMap,
     /// Its first claims are in force, but JetStream is still opening its streams: logins wait.
     pub is_opening: std::sync::atomic::AtomicBool,
     limits: Mutex<AccountLimits>,
@@ -192,7 +192,7 @@ pub struct Account {
     /// The responses that its services owe to other accounts; created on first use.
     responses: OnceLock<Arc<Responses>>,
     /// The responses that it awaits from services of other accounts.
-    awaited: Awaited,
+    reply_index: ReplyIndex,
     expiry: Arc<Expiry>,
     /// The sink for latency measurements of its services.
     results: Arc<Results>,
@@ -223,8 +223,8 @@ impl Account {
             sublist: if cache { Sublist::with_cache() } else { Sublist::without_cache() },
             interest: interest::Interest::default(),
             leafnodes: AtomicUsize::new(0),
-            elsewhere: Elsewhere::default(),
-            far: FarReplies::default(),
+            remote_connections: RemoteConnections::default(),
+            far: GatewayReplyMap::default(),
             is_opening: false.into(),
             limits: Mutex::new(limits),
             updated: Mutex::new(SystemTime::now()),
@@ -241,7 +241,7 @@ impl Account {
             stream_imports: RwLock::default(),
             service_imports: RwLock::default(),
             responses: OnceLock::new(),
-            awaited: Awaited::default(),
+            reply_index: ReplyIndex::default(),
             expiry: Arc::default(),
             results: Arc::default(),
             domain: Arc::default(),
@@ -314,7 +314,8 @@ impl Account {
     /// [`TooManyConnections`] when the account's limit is reached.
     pub fn add_client(&self, cid: u64) -> Result<(), TooManyConnections> {
         let mut clients = self.clients.lock();
-        let others = self.leafnodes.load(Ordering::Relaxed) + self.elsewhere.total().clients;
+        let others =
+            self.leafnodes.load(Ordering::Relaxed) + self.remote_connections.total().clients;
         if let Ok(max) = usize::try_from(self.limits().max_connections)
             && clients.len().saturating_add(others) >= max
         {
@@ -367,7 +368,7 @@ impl Account {
     fn set_definition(&self, mut definition: Definition) {
         let mut current = self.definition.write();
         definition.reuse(&current);
-        definition.exported = shares::Exported::default();
+        definition.exported = import_export::Exported::default();
         *current = Arc::new(definition);
     }
 
@@ -479,7 +480,7 @@ impl Account {
 
     /// Whether there is room for one more leafnode.
     pub fn takes_leafnode(&self) -> bool {
-        let others = self.elsewhere.total().leafnodes;
+        let others = self.remote_connections.total().leafnodes;
         let count = self.leafnodes.load(Ordering::Relaxed).saturating_add(others);
         usize::try_from(self.limits().max_leafnodes).map_or(true, |max| count < max)
     }

@@ -1,11 +1,11 @@
-//! The accounts of a server by name, built from its configuration (spec 03 §2.3 and §13).
+//! The accounts of a server by name, built from its configuration.
 //!
 //! The global account always exists. The system account is the configured one, else the one named `$SYS`, which is
 //! created unless that is disabled.
 
 use super::expiry::Expiry;
-use super::linking::{Activations, Linked, NoActivations, Paths, Unlinked, link};
 use super::mappings::{DomainMappings, Pairs};
+use super::resolve_imports::{Activations, Linked, NoActivations, Paths, Unlinked, link};
 use super::{Account, AccountLimits, DIGITS, Definition, GLOBAL_ACCOUNT, Mappings, SYSTEM_ACCOUNT};
 use crate::base::config::options::Options;
 use crate::base::config::options::account as configured;
@@ -45,7 +45,7 @@ pub struct Changes {
 }
 
 impl Accounts {
-    /// Creates the accounts from options whose baseline is set. `random` seeds the name of the internal user, if
+    /// Creates the accounts from options whose defaults are applied. `random` seeds the name of the internal user, if
     /// the server has to add one.
     ///
     /// # Errors
@@ -335,7 +335,7 @@ impl Accounts {
         self.by_name.read().values().cloned().collect()
     }
 
-    /// The user that was added for clients without credentials, see spec 03 §2.3.
+    /// The user that was added for clients without credentials.
     pub fn internal_user(&self) -> Option<&str> {
         self.internal_user.as_deref()
     }
@@ -376,12 +376,14 @@ mod tests {
         assert_eq!(accounts.internal_user(), None);
     }
 
-    /// The answers that a removed account owed kept it, and those who asked it, in memory.
+    /// The replies that a removed account owed kept it, and those who asked it, in memory.
     #[test]
     fn an_account_that_is_removed_owes_nothing_any_more() {
         use crate::base::config::options::account::ResponseType;
+        use crate::core::account::import_export::{
+            DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport,
+        };
         use crate::core::account::responses::Response;
-        use crate::core::account::shares::{DEFAULT_RESPONSE_THRESHOLD, ServiceExport, Terms};
         let accounts = Accounts::new(&options(&["A", "B"]), 1).unwrap();
         let (a, b) = (accounts.get("A").unwrap(), accounts.get("B").unwrap());
         let export = Arc::new(ServiceExport {
@@ -390,13 +392,13 @@ mod tests {
             response_threshold: DEFAULT_RESPONSE_THRESHOLD,
             latency: None,
             allow_trace: false,
-            terms: Terms::default(),
+            terms: ExportAuth::default(),
         });
         let response = Response::new(&b, &a, b"inbox", &export, std::time::Instant::now());
         a.responses(1).expect(response, 1).unwrap();
-        assert_eq!(b.awaited_answers(), 1);
+        assert_eq!(b.awaited_replies(), 1);
         accounts.configure(&options(&["B"])).unwrap();
-        assert_eq!(b.awaited_answers(), 0);
+        assert_eq!(b.awaited_replies(), 0);
         assert!(a.existing_responses().unwrap().is_empty());
     }
 

@@ -1,12 +1,12 @@
-//! The responses that an account's services still owe to other accounts (spec 03 §18).
+//! The responses that an account's services still owe to other accounts.
 //!
 //! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`. The first part is fixed per account,
 //! so one subscription receives all responses; this table maps each to its destination. All reactors use the table,
 //! and no other lock is taken under its lock. Each entry is also indexed in the requesting account
-//! ([`super::awaited`]), so that it can be dropped when its reply subject loses interest.
+//! ([`super::reply_index`]), so that it can be dropped when its reply subject loses interest.
 
 use super::expiry::Expiry;
-use super::shares::ServiceExport;
+use super::import_export::ServiceExport;
 use super::{Account, DIGITS};
 use crate::base::config::options::account::ResponseType;
 use crate::core::latency::{Failure, Tracked};
@@ -19,11 +19,11 @@ use std::time::Instant;
 const PART_LEN: usize = 6;
 /// What all reply subjects begin with.
 pub const REPLY_PREFIX: &[u8] = b"_R_.";
-/// The most responses that one account may owe; otherwise unanswered requests would pile up until they expire. A
+/// The maximum number of responses that one account may owe; otherwise unanswered requests would pile up until they expire. A
 /// request is not delivered if its account already awaits more responses than the table has room left, so that some
 /// room always remains for other accounts.
 const MAX_RESPONSES: usize = 1 << 20;
-/// The most responses shown to monitoring; copying more would lock reactors out of the table for too long.
+/// The maximum number of responses shown to monitoring; copying more would lock reactors out of the table for too long.
 const MAX_SHOWN: usize = 1 << 16;
 
 /// The destination of one pending response.
@@ -141,25 +141,25 @@ impl Responses {
         let deadline = response.deadline();
         // Index it first: any thread that finds it in the table may remove it from both places.
         let (requestor, reply) = (response.requestor.clone(), response.reply.clone());
-        requestor.awaited.add(&response, &subject);
-        let noted = {
+        requestor.reply_index.add(&response, &subject);
+        let recorded = {
             let mut waiting = self.waiting.lock();
             // The requestor's count already includes this response.
-            if requestor.awaited.len() > self.max.saturating_sub(waiting.len()) {
+            if requestor.reply_index.len() > self.max.saturating_sub(waiting.len()) {
                 Err(response)
             } else {
                 Ok(waiting.insert(subject.as_slice().into(), response))
             }
         };
-        match noted {
+        match recorded {
             Ok(None) => {}
             // The random part collided; the later request takes the subject over.
             Ok(Some(earlier)) if earlier.reply != reply || earlier.requestor.id != requestor.id => {
-                earlier.requestor.awaited.remove(&earlier, subject.as_slice().into());
+                earlier.requestor.reply_index.remove(&earlier, subject.as_slice().into());
             }
             Ok(Some(_)) => {}
             Err(response) => {
-                requestor.awaited.remove(&response, subject.into());
+                requestor.reply_index.remove(&response, subject.into());
                 return None;
             }
         }
@@ -195,7 +195,7 @@ impl Responses {
     /// Removes and returns a pending response.
     pub fn forget(&self, subject: &[u8]) -> Option<Response> {
         let (subject, response) = self.waiting.lock().remove_entry(subject)?;
-        response.requestor.awaited.remove(&response, subject);
+        response.requestor.reply_index.remove(&response, subject);
         Some(response)
     }
 
@@ -210,7 +210,7 @@ impl Responses {
             (expired, waiting.values().map(Response::deadline).min())
         };
         for (subject, response) in expired {
-            response.requestor.awaited.remove(&response, subject);
+            response.requestor.reply_index.remove(&response, subject);
             response.failed(Failure::Timeout);
         }
         next
@@ -220,7 +220,7 @@ impl Responses {
     pub fn clear(&self) {
         let all = std::mem::take(&mut *self.waiting.lock());
         for (subject, response) in all {
-            response.requestor.awaited.remove(&response, subject);
+            response.requestor.reply_index.remove(&response, subject);
         }
     }
 
@@ -268,7 +268,7 @@ mod tests {
             response_threshold: Duration::from_secs(10),
             latency: None,
             allow_trace: false,
-            terms: crate::core::account::shares::Terms::default(),
+            terms: crate::core::account::import_export::ExportAuth::default(),
         })
     }
 
@@ -309,19 +309,19 @@ mod tests {
             table.expect(response, random).expect("room")
         };
         let (one, two, three) = (expect(b"a", 1), expect(b"a", 2), expect(b"b", 3));
-        assert_eq!(requestor.awaited_answers(), 3);
+        assert_eq!(requestor.awaited_replies(), 3);
         assert!(table.take(&one).is_some());
-        assert_eq!(requestor.awaited_answers(), 2);
+        assert_eq!(requestor.awaited_replies(), 2);
         assert!(table.forget(&two).is_some() && table.forget(&two).is_none());
-        assert_eq!(requestor.awaited_answers(), 1);
+        assert_eq!(requestor.awaited_replies(), 1);
         // Of two requests under one subject the later one counts.
         assert_eq!(expect(b"c", 3), three);
-        assert_eq!((requestor.awaited_answers(), table.len()), (1, 1));
+        assert_eq!((requestor.awaited_replies(), table.len()), (1, 1));
         assert_eq!(table.expire(now + Duration::from_secs(10)), None);
-        assert_eq!(requestor.awaited_answers(), 0);
+        assert_eq!(requestor.awaited_replies(), 0);
         expect(b"d", 4);
         table.clear();
-        assert_eq!((requestor.awaited_answers(), table.len()), (0, 0));
+        assert_eq!((requestor.awaited_replies(), table.len()), (0, 0));
     }
 
     /// An account that asked without end took the service away from all others.
@@ -339,7 +339,7 @@ mod tests {
         assert_eq!((0..1000).filter(|_| expect(&greedy)).count(), 50);
         assert_eq!((0..1000).filter(|_| expect(&other)).count(), 25);
         assert!(!expect(&greedy) && expect(&account()));
-        assert_eq!((greedy.awaited_answers(), table.len()), (50, 76));
+        assert_eq!((greedy.awaited_replies(), table.len()), (50, 76));
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! The user-related part of an account's claims: signing keys, revocations and default permissions (spec 03 §25).
+//! The user-related part of an account's claims: signing keys, revocations and default permissions.
 
 use crate::base::jwt::account::{ExternalAuthorization, Scope, SigningKeys};
 use crate::base::jwt::is_revoked;
 use crate::core::auth::permissions::Permissions;
-use jetstream::server::Tiers;
+use jetstream::shard::Tiers;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

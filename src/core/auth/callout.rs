@@ -1,4 +1,4 @@
-//! Which connections are delegated to an authorization service (spec 03 §26.2).
+//! Which connections are delegated to an authorization service.
 
 use super::{ConnectOptions, User};
 use crate::base::closed::ClosedState;
@@ -19,7 +19,7 @@ pub enum Policy {
 }
 
 /// The auth callout that applies to a connection after the server's own authentication.
-pub struct Subjected {
+pub struct CalloutTarget {
     /// The service to ask.
     pub policy: Policy,
     /// The name of the single user that is configured, if the login is about it.
@@ -85,13 +85,13 @@ pub struct Presented {
 }
 
 /// A connection about which a service is to be asked.
-pub struct Ask {
+pub struct CalloutRequest {
     /// The connection.
     pub client: Arc<ClientShared>,
     /// Its login details.
     pub presented: Presented,
     /// The callout that applies.
-    pub subjected: Subjected,
+    pub subjected: CalloutTarget,
 }
 
 /// The result of an auth callout.
@@ -108,7 +108,7 @@ pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
 /// Asks authorization services about connections.
 pub trait Callouts: Send + Sync {
     /// Starts a callout; the connection's reactor gets the outcome. Returns `false` if it cannot be started.
-    fn ask(&self, ask: Ask) -> bool;
+    fn ask(&self, ask: CalloutRequest) -> bool;
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! The CONNECT options and their decoding (spec 01 §4.1).
+//! The CONNECT options and their decoding.
 //!
 //! A CONNECT is decoded *into* the connection's current options: what it does not mention stays as
 //! it was. Names match in any case, unknown ones are ignored, `null` changes nothing, the last of
 //! several duplicates wins, and a wrong type or trailing bytes are an error.
 
 use data_encoding::BASE64URL_NOPAD;
-use parser::json_input::{self, INT, JsonError, Kind, Value};
+use parser::compat::json_read;
+use parser::compat::json_read::{INT, JsonError, Kind, Value};
 use serde::Deserialize;
 
 /// What a client may say in CONNECT.
@@ -110,7 +111,7 @@ impl ConnectOptions {
     /// The JSON is not an object, has a field of the wrong type, or is followed by other bytes.
     /// The options may have changed in part.
     pub fn update(&mut self, json: &[u8]) -> Result<(), JsonError> {
-        json_input::decode(json, "ClientOpts", &FIELDS, &mut |at, value| {
+        json_read::decode(json, "ClientOpts", &FIELDS, &mut |at, value| {
             let name = FIELDS.get(at).map_or("", |(name, _)| *name);
             match value {
                 Value::Bool(on) => {

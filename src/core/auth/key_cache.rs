@@ -4,10 +4,10 @@
 //! an unknown key. It ends when the cache is dropped. Keys stay in use while the provider is unreachable.
 
 use crate::base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
-use crate::base::http_client::{self, Request};
+use crate::base::http::client::Request;
 use crate::base::logging::Logger;
 use crate::base::oidc::keys::KeySet;
-use crate::base::tls::client;
+use crate::base::{http, tls};
 use parking_lot::RwLock;
 use serde::Deserialize;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -149,18 +149,18 @@ fn discover(source: &KeySource, issuer: &str) -> Result<String, String> {
 
 fn get(source: &KeySource, url: &str) -> Result<Vec<u8>, String> {
     let is_tls = url.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https:"));
-    let tls = is_tls.then(|| client::config(source.tls.as_ref())).transpose()?;
+    let tls = is_tls.then(|| tls::client::config(source.tls.as_ref())).transpose()?;
     let request = Request {
         method: "GET",
         url,
         headers: "Accept: application/json\r\n",
         body: b"",
         timeout: FETCH_TIMEOUT,
-        max_answer_bytes: MAX_DOCUMENT_BYTES,
+        max_response_bytes: MAX_DOCUMENT_BYTES,
     };
-    let answer = http_client::ask_only(&request, tls.as_ref(), is_secure_url)?;
-    if answer.status != 200 {
-        return Err(format!("the provider answered with status {}", answer.status));
+    let response = http::client::send_only(&request, tls.as_ref(), is_secure_url)?;
+    if response.status != 200 {
+        return Err(format!("the provider answered with status {}", response.status));
     }
-    Ok(answer.body)
+    Ok(response.body)
 }

@@ -1,9 +1,9 @@
-//! A login: authenticates a connection's credentials and yields its user (spec 01 §4, spec 03 §3).
+//! A login: authenticates a connection's credentials and yields its user.
 //!
 //! Every connection that logs in owns a [`Login`], whatever its protocol. Most logins are decided at once.
 //! Otherwise the connection is not read ([`Step::Waits`]) until the result arrives through its reactor: of a
 //! password hash ([`Login::password_checked`]), an account fetch ([`Login::account_fetched`]) or an auth callout
-//! ([`Login::callout_answered`]).
+//! ([`Login::callout_replied`]).
 //!
 //! Routes and gateways use the simple case ([`Login::begin_simple`]): one configured user, and no account.
 
@@ -15,8 +15,8 @@ use crate::base::config::secret::Secret;
 use crate::base::config::text::{quote, quote_list};
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::auth::callout::Presented;
-use crate::core::auth::callout::{Ask, Outcome, Subjected};
-use crate::core::auth::token_user::Fetched;
+use crate::core::auth::callout::{CalloutRequest, CalloutTarget, Outcome};
+use crate::core::auth::jwt_user::Fetched;
 use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
 use jiff::Timestamp;
@@ -56,7 +56,7 @@ struct Hashing {
     trigger: LoginTrigger,
     hash: Secret,
     /// The auth callout that applies afterwards.
-    subjected: Option<Subjected>,
+    subjected: Option<CalloutTarget>,
     /// The configuration changed during the check, so the login must be decided again.
     outdated: bool,
 }
@@ -155,7 +155,7 @@ impl Login {
         self.compared = None;
     }
 
-    /// Notes a reload. Returns `true` if a login is in progress; the new rules apply when its result arrives.
+    /// Records a reload. Returns `true` if a login is in progress; the new rules apply when its result arrives.
     pub fn configuration_changed(&mut self) -> bool {
         if let Phase::Hashing(hashing) = &mut self.phase {
             // The password is being compared with what was configured before.
@@ -179,7 +179,7 @@ impl Login {
         self.decide(client, trigger, None)
     }
 
-    /// Logs a route or gateway in (spec 03 §5.3). `by_certificate` is the verdict of its certificate, where that counts
+    /// Logs a route or gateway in. `by_certificate` is the verdict of its certificate, where that counts
     /// instead of a password. The caller runs a slow check on another thread, and then calls [`Login::end_simple`].
     pub fn begin_simple(
         &mut self,
@@ -194,7 +194,7 @@ impl Login {
         check
     }
 
-    /// Notes that the check of [`Login::begin_simple`] has its result.
+    /// Records that the check of [`Login::begin_simple`] has its result.
     pub fn end_simple(&mut self) {
         if let Phase::Simple { is_hashing, .. } = &mut self.phase {
             *is_hashing = false;
@@ -316,19 +316,19 @@ impl Login {
         Some(self.decided(client, hashing.trigger, result, hashing.subjected))
     }
 
-    /// Takes the server's own decision, which an auth callout may have to confirm or override (spec 03 §26).
+    /// Takes the server's own decision, which an auth callout may have to confirm or override.
     fn decided(
         &mut self,
         client: &Arc<ClientShared>,
         trigger: LoginTrigger,
         result: Result<Option<Arc<User>>, Denial>,
-        subjected: Option<Subjected>,
+        subjected: Option<CalloutTarget>,
     ) -> Step {
         let user = result.as_ref().ok().and_then(Option::as_ref);
         // The account that gets the event if the server itself refuses the connection.
         let server = &client.server;
         let hears = subjected.as_ref().and_then(|subjected| subjected.policy.account(server));
-        let asked = subjected.filter(|subjected| {
+        let requested = subjected.filter(|subjected| {
             let account = user.map(|user| user.account.name.as_str());
             let account = account.filter(|name| *name != GLOBAL_ACCOUNT);
             // Use the authenticated identity. Other fields of the CONNECT prove nothing: they could name one of the
@@ -340,7 +340,7 @@ impl Login {
             };
             subjected.policy.delegates(&known_as, account)
         });
-        if let Some(subjected) = asked {
+        if let Some(subjected) = requested {
             let token = user.and_then(|user| user.token.as_ref());
             let presented = Presented {
                 options: (*self.options).clone(),
@@ -350,7 +350,7 @@ impl Login {
                 tags: token.map(|token| token.tags.clone()).unwrap_or_default(),
             };
             let account = user.map(|user| user.account.clone());
-            let ask = Ask { client: client.clone(), presented, subjected };
+            let ask = CalloutRequest { client: client.clone(), presented, subjected };
             if server.call_out(ask) {
                 self.phase = Phase::CallingOut(trigger, account);
                 return Step::Waits;
@@ -382,7 +382,7 @@ impl Login {
 
     /// Continues with the outcome of an auth callout, or its timeout. Returns `None` if the login is not waiting
     /// for one.
-    pub fn callout_answered(
+    pub fn callout_replied(
         &mut self,
         client: &Arc<ClientShared>,
         outcome: Outcome,

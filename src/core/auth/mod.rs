@@ -1,4 +1,4 @@
-//! Who may connect, and as whom (spec 03 §2 to §4 and §6).
+//! Who may connect, and as whom.
 //!
 //! [`Authenticator`] is built from the options and decides about one CONNECT at a time, without I/O or waiting. If
 //! a password has to be hashed, it returns that as its decision, and the connection is paused until the [`pool`]
@@ -9,17 +9,17 @@
 
 pub mod callout;
 mod connect;
+pub mod delivery_filter;
+pub mod jwt_user;
 pub mod key_cache;
 pub mod login;
 pub mod oidc;
 pub mod operators;
 pub mod password;
+pub mod permission_cache;
 pub mod permissions;
 pub mod pool;
 pub mod read_permissions;
-pub mod screen;
-pub mod token_user;
-pub mod verdicts;
 
 pub use connect::ConnectOptions;
 
@@ -35,9 +35,9 @@ use crate::base::nkey;
 use crate::base::tls::dn::DistinguishedName;
 use crate::base::tls::peer::{Candidate, Peer};
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::core::auth::callout::{Policy, Subjected};
+use crate::core::auth::callout::{CalloutTarget, Policy};
+use crate::core::auth::jwt_user::{Fetched, JwtUser};
 use crate::core::auth::operators::Operators;
-use crate::core::auth::token_user::{Fetched, TokenUser};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use jetstream::rate_limit::RateLimit;
 use jiff::Timestamp;
@@ -65,7 +65,7 @@ pub struct User {
     /// An OpenID Connect provider vouches for it.
     pub is_oidc: bool,
     /// The claims of its token, if it came with one.
-    pub token: Option<Box<TokenUser>>,
+    pub token: Option<Box<JwtUser>>,
 }
 
 impl User {
@@ -76,7 +76,7 @@ impl User {
         permissions: Option<Arc<Permissions>>,
         connection_types: ConnectionTypes,
         proxy_required: bool,
-        token: TokenUser,
+        token: JwtUser,
     ) -> User {
         User {
             name,
@@ -114,7 +114,7 @@ impl Single {
 
 /// The authentication settings of one port.
 #[derive(Clone)]
-struct Door {
+struct ListenerAuth {
     single: Single,
     no_auth_user: String,
     /// Users are found by certificate (`verify_and_map`).
@@ -123,18 +123,23 @@ struct Door {
     overrides: bool,
 }
 
-impl Door {
+impl ListenerAuth {
     /// Returns the settings of a port with its own block, whose credentials override the standard ones if it has any.
-    fn own(standard: &Door, tls: &Option<TlsOptions>, single: Single, user: &str) -> Door {
+    fn own(
+        standard: &ListenerAuth,
+        tls: &Option<TlsOptions>,
+        single: Single,
+        user: &str,
+    ) -> ListenerAuth {
         let overrides = !(matches!(single, Single::None) && user.is_empty());
         let base = if overrides {
-            Door { single, no_auth_user: user.to_owned(), ..standard.clone() }
+            ListenerAuth { single, no_auth_user: user.to_owned(), ..standard.clone() }
         } else {
             standard.clone()
         };
         // This flag is always that of the port's own block.
         let maps_certificates = maps(tls);
-        Door { maps_certificates, overrides, ..base }
+        ListenerAuth { maps_certificates, overrides, ..base }
     }
 }
 
@@ -186,7 +191,7 @@ pub struct Attempt<'a> {
     /// Finds accounts by name.
     pub find: &'a dyn Fn(&str) -> Option<Arc<Account>>,
     /// Output: the auth callout that applies.
-    pub subjected: Option<Subjected>,
+    pub subjected: Option<CalloutTarget>,
     /// The result of an earlier [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same attempt.
     pub fetched: Option<Fetched>,
 }
@@ -259,17 +264,17 @@ pub struct Authenticator {
     users: HashMap<String, Arc<User>>,
     nkeys: HashMap<String, Arc<User>>,
     /// The port for clients.
-    standard: Door,
+    standard: ListenerAuth,
     /// The port for clients over WebSocket.
-    websocket: Door,
+    websocket: ListenerAuth,
     /// The port for clients of MQTT.
-    mqtt: Door,
-    leafnode: Door,
-    leafnode_over_websocket: Door,
+    mqtt: ListenerAuth,
+    leafnode: ListenerAuth,
+    leafnode_over_websocket: ListenerAuth,
     /// The kinds of connections for which a certificate can name a user.
     certified: Vec<ConnectionType>,
     /// The port of the HTTP gateway.
-    http: Door,
+    http: ListenerAuth,
     oidc: oidc::Providers,
     /// The user without credentials was made up by the server and is not announced.
     no_auth_user_is_internal: bool,
@@ -284,7 +289,7 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Builds an authenticator from options whose baseline is set. `account` finds accounts by name; `None` is the
+    /// Builds an authenticator from options whose defaults are applied. `account` finds accounts by name; `None` is the
     /// global one. `internal_user` names the user that the server added for clients without credentials.
     pub fn new(
         o: &Options,
@@ -356,19 +361,24 @@ impl Authenticator {
                     .map(|name| format!("Authorization callout user {} not valid", quote(name))),
             );
         }
-        let standard =
-            Door { single, no_auth_user, maps_certificates: maps(&o.tls), overrides: false };
+        let standard = ListenerAuth {
+            single,
+            no_auth_user,
+            maps_certificates: maps(&o.tls),
+            overrides: false,
+        };
         let (w, m) = (&o.websocket, &o.mqtt);
         let single = Single::new(&w.token, &w.username, &w.password);
-        let websocket = Door::own(&standard, &w.tls, single, &w.no_auth_user);
+        let websocket = ListenerAuth::own(&standard, &w.tls, single, &w.no_auth_user);
         let single = Single::new(&m.token, &m.username, &m.password);
-        let mqtt = Door::own(&standard, &m.tls, single, &m.no_auth_user);
-        let leafnode = Door { maps_certificates: maps(&o.leafnode.tls), ..standard.clone() };
+        let mqtt = ListenerAuth::own(&standard, &m.tls, single, &m.no_auth_user);
+        let leafnode =
+            ListenerAuth { maps_certificates: maps(&o.leafnode.tls), ..standard.clone() };
         let mut leafnode_over_websocket = leafnode.clone();
         if !w.no_auth_user.is_empty() {
             leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
         }
-        let http = Door::own(&standard, &o.http_gateway.tls, Single::None, "");
+        let http = ListenerAuth::own(&standard, &o.http_gateway.tls, Single::None, "");
         Authenticator {
             users,
             nkeys,
@@ -422,10 +432,10 @@ impl Authenticator {
 
     /// Whether a client of that kind must authenticate.
     pub fn required_for(&self, kind: ConnectionType) -> bool {
-        self.required() || self.door(kind).overrides
+        self.required() || self.listener_auth(kind).overrides
     }
 
-    fn door(&self, kind: ConnectionType) -> &Door {
+    fn listener_auth(&self, kind: ConnectionType) -> &ListenerAuth {
         match kind {
             ConnectionType::Websocket => &self.websocket,
             ConnectionType::Mqtt | ConnectionType::MqttWs => &self.mqtt,
@@ -474,10 +484,10 @@ impl Authenticator {
     }
 
     /// Whether a connection of that kind may go on without CONNECT: then [`decide`](Self::decide)
-    /// is asked with the default options (spec 01 §2.9).
+    /// is asked with the default options.
     pub fn may_skip_connect(&self, kind: ConnectionType) -> bool {
         self.users
-            .get(&self.door(kind).no_auth_user)
+            .get(&self.listener_auth(kind).no_auth_user)
             .is_some_and(|user| !user.proxy_required && user.connection_types.allows(kind))
     }
 
@@ -489,7 +499,7 @@ impl Authenticator {
             Err(denial) => return Decision::Denied(denial),
         };
         if let Some(callout) = &self.callout {
-            attempt.subjected = Some(Subjected {
+            attempt.subjected = Some(CalloutTarget {
                 policy: Policy::Configured(callout.clone()),
                 single_user: None,
                 kind: attempt.kind,
@@ -501,7 +511,7 @@ impl Authenticator {
             return Decision::Granted(None);
         }
         if let Some(operators) = &self.operators {
-            return token_user::decide(operators, attempt, trusted_proxy);
+            return jwt_user::decide(operators, attempt, trusted_proxy);
         }
         if let Some(decision) = self.oidc.decide(attempt, self.proxy_required && !trusted_proxy) {
             return decision;
@@ -515,11 +525,11 @@ impl Authenticator {
             Err(denial) => return Decision::Denied(denial),
         }
         if !self.users.is_empty() {
-            let door = self.door(attempt.kind);
-            if door.maps_certificates {
+            let listener_auth = self.listener_auth(attempt.kind);
+            if listener_auth.maps_certificates {
                 return self.decide_by_certificate(attempt, trusted_proxy);
             }
-            if anonymous && let Some(user) = self.users.get(&door.no_auth_user) {
+            if anonymous && let Some(user) = self.users.get(&listener_auth.no_auth_user) {
                 attempt.options.user.clone_from(&user.name);
                 user.password.expose().clone_into(&mut attempt.options.pass);
             }
@@ -540,7 +550,7 @@ impl Authenticator {
         let types = &user.connection_types;
         let mapped = self.certified.iter().any(|kind| types.allows(*kind));
         let certificate_only = user.password.is_empty()
-            && user.name != self.door(attempt.kind).no_auth_user
+            && user.name != self.listener_auth(attempt.kind).no_auth_user
             && types.allows(attempt.kind)
             && mapped;
         let name = quote(&user.name);
@@ -590,7 +600,7 @@ impl Authenticator {
         if self.nkeys.is_empty() {
             return Ok(None);
         }
-        let no_auth_user = &self.door(attempt.kind).no_auth_user;
+        let no_auth_user = &self.listener_auth(attempt.kind).no_auth_user;
         if anonymous && attempt.options.nkey.is_empty() && self.nkeys.contains_key(no_auth_user) {
             attempt.options.nkey.clone_from(no_auth_user);
         }
@@ -607,7 +617,7 @@ impl Authenticator {
         if user.proxy_required && !trusted {
             return Decision::Denied(Denial::proxy_required());
         }
-        if user.name == self.door(attempt.kind).no_auth_user {
+        if user.name == self.listener_auth(attempt.kind).no_auth_user {
             return Decision::Granted(Some(user.clone()));
         }
         match verify_signature(&user.name, attempt.nonce, &attempt.options.sig) {
@@ -682,7 +692,7 @@ impl Authenticator {
         if self.proxy_required && !trusted {
             return Decision::Denied(Denial::proxy_required());
         }
-        match &self.door(attempt.kind).single {
+        match &self.listener_auth(attempt.kind).single {
             Single::None => Decision::Denied(Denial::plain()),
             Single::Token(token) => compare(token, &attempt.options.auth_token, None),
             Single::User { name, password } => {
@@ -699,7 +709,7 @@ impl Authenticator {
     }
 }
 
-/// Where the password begins in the name of the user made up by the server (spec 03 §2.3).
+/// Where the password begins in the name of the user made up by the server.
 const INTERNAL_USER_PASSWORD_START: usize = 6;
 
 fn compare(configured: &Secret, presented: &str, user: Option<Arc<User>>) -> Decision {

@@ -3,9 +3,9 @@
 //! A token is judged here if it names a configured issuer; any other credentials are left to the other
 //! methods. A signature is checked on the reactor, like those of nkeys. Only fetching keys waits.
 
+use super::jwt_user::JwtUser;
 use super::key_cache::KeyCache;
 use super::permissions::Permissions;
-use super::token_user::TokenUser;
 use super::{Attempt, Decision, Denial, User};
 use crate::base::config::options::Options;
 use crate::base::config::options::account::{DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
@@ -192,7 +192,7 @@ impl Providers {
             Some(own) => Some(Permissions::compile(&template::permissions(own, claims)?).0),
             None => self.defaults.get(&account.name).map(|default| Permissions::compile(default).0),
         };
-        let token = TokenUser {
+        let token = JwtUser {
             name: String::new(),
             tags: Vec::new(),
             issuer: provider.issuer.clone(),

@@ -1,4 +1,4 @@
-//! The trusted operators (spec 03 §7).
+//! The trusted operators.
 
 use crate::base::config::options::Options;
 use std::collections::BTreeSet;

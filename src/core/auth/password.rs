@@ -1,4 +1,4 @@
-//! Comparing presented passwords and tokens with configured ones (spec 03 §2.6).
+//! Comparing presented passwords and tokens with configured ones.
 //!
 //! A configured secret is either plain text, compared in constant time, or a bcrypt hash. Checking
 //! a hash takes tens of milliseconds by design, so it is never done by a reactor: [`Check`] says

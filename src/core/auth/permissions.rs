@@ -1,4 +1,4 @@
-//! What a user may publish and subscribe to (spec 03 §12, spec 01 §7.3).
+//! What a user may publish and subscribe to.
 //!
 //! [`Permissions`] are compiled once per user and shared by its connections; they hold no state.
 //! Rules that are easy to get wrong:
@@ -11,7 +11,7 @@
 //!   `foo.>`. The reference takes the `>` for a token like others and allows it.
 //! * A subscription is denied if an entry matches it token by token, its own wildcards being ordinary
 //!   tokens: `foo.*` denies `foo.>`. What a subscription covers beyond a denied subject is filtered
-//!   when messages are delivered, see [`super::screen`].
+//!   when messages are delivered, see [`super::delivery_filter`].
 
 use crate::base::config::options::auth::{
     Permissions as Configured, ResponsePermission, SubjectPermission,
@@ -231,7 +231,7 @@ impl Permissions {
     }
 
     /// Whether a client may get every stored message that a filter matches. Unlike a subscription, a
-    /// filter must not reach into what is denied: nothing screens the answers to a direct get.
+    /// filter must not reach into what is denied: nothing screens the replies to a direct get.
     pub fn may_read(&self, filter: &[u8]) -> bool {
         let widest = &*widest_reading(filter);
         is_valid_subject(filter)
@@ -257,7 +257,7 @@ impl Permissions {
         } else {
             return true;
         };
-        // A user who is allowed `*.*.orders` must not need the right to `orders` as well.
+        // A user who is allowed `*.*.orders` must not need the right to `commands` as well.
         !self.overlaps_denied(topics) && (!names_mqtt || self.may_subscribe(topics, b""))
     }
 

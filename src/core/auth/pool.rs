@@ -1,7 +1,7 @@
 //! The threads that check hashed passwords, so that no reactor waits for a hash function.
 //!
 //! A connection whose password is being checked is not read meanwhile, so the queue holds at most
-//! one job per connection. The answer goes back to the connection's reactor as a message.
+//! one job per connection. The reply goes back to the connection's reactor as a message.
 //!
 //! Any client or peer can trigger a hash, which takes 100 ms or more. So client addresses are served round robin, a closed
 //! connection's job is dropped, and the job of a client that has hung up runs only when no other waits (see

@@ -6,7 +6,7 @@ use crate::core::subscription::Subscription;
 use eventloop::Stager;
 
 /// A request with a longer reply subject asks for the round-trip time of a client that has none:
-/// services are measured with it (spec 01 §9.3).
+/// services are measured with it.
 const MEASURED_REPLY_BYTES: usize = 15;
 
 /// Appends the message to the client's stage. Returns its size as the client gets it, which is without headers if

@@ -1,4 +1,4 @@
-//! Messages that cross from one account into another (spec 03 §17 and §18).
+//! Messages that cross from one account into another.
 //!
 //! This runs on the publisher's thread, as part of the delivery: a subscription that represents an import is
 //! matched like any other, and delivers the message again in the other account. [`Hop`]s record the services that a
@@ -197,7 +197,7 @@ impl Fanout {
                 // Unlike a stream, a service that is not asked has no responder.
                 return false;
             }
-            Traced::Goes { owned, untraced, answers } => (Some(owned), (untraced, answers)),
+            Traced::Goes { owned, untraced, responses } => (Some(owned), (untraced, responses)),
         };
         let replaced = message;
         let message = original;
@@ -321,7 +321,7 @@ impl Fanout {
         let (own, random) = (self.random_number(), self.random_number());
         let Some(tracer) = &mut self.tracer else { return Traced::Not };
         tracer.requested(&import.exporter.name, message.routed_by(), to);
-        let mut answers = None;
+        let mut responses = None;
         let destination = if import.export.allow_trace {
             // Other servers publish their traces of the request in the service's account; route those back.
             let header = message.header();
@@ -329,11 +329,11 @@ impl Fanout {
             let wanted = told.unwrap_or_else(|| tracer.destination().as_bytes());
             let exporter = &import.exporter;
             let (export, now) = (&import.export, Instant::now());
-            answers = import.importer().and_then(|importer| {
+            responses = import.importer().and_then(|importer| {
                 let response = Response::new(&importer, exporter, wanted, export, now).of_traces();
                 exporter.responses(own).expect(response, random)
             });
-            answers.clone().unwrap_or_else(|| reply_subject(own, random))
+            responses.clone().unwrap_or_else(|| reply_subject(own, random))
         } else if tracer.only {
             return Traced::Stops;
         } else {
@@ -342,7 +342,7 @@ impl Fanout {
         let untraced = if import.export.allow_trace { None } else { self.tracer.take() };
         let (header, rest) = message.payload_crlf.split_at(message.header_len);
         let header = headers::set_unique(header, DESTINATION.as_bytes(), &destination);
-        Traced::Goes { owned: OwnedMessage::with_rest(&header, rest), untraced, answers }
+        Traced::Goes { owned: OwnedMessage::with_rest(&header, rest), untraced, responses }
     }
 
     /// Delivers a service's response to the requesting account.
@@ -363,9 +363,9 @@ impl Fanout {
         if let Some(tracked) = &response.tracked {
             let results = responder.results();
             match origin.client {
-                Some(client) => results.answered(responder, export, tracked, client),
+                Some(client) => results.replied(responder, export, tracked, client),
                 None if origin.kind.is_connection() => {
-                    results.answered_elsewhere(responder, export, tracked, subject);
+                    results.replied_elsewhere(responder, export, tracked, subject);
                 }
                 None => {}
             }
@@ -378,18 +378,18 @@ impl Fanout {
             let now = Instant::now();
             self.expect(Response::new(responder, requestor, message.reply, export, now))
         };
-        let answer = Message {
+        let crossing = Message {
             reply: expected.as_deref().unwrap_or(if keeps_reply { message.reply } else { b"" }),
             far_reply: message.far_reply.filter(|_| keeps_reply),
             tail: message.tail.filter(|_| keeps_reply),
             ..*message
         };
-        let answer = answer.routed_to(reply);
+        let crossing = crossing.routed_to(reply);
         let hop = Hop { export: export.clone(), share: false, info: None, is_stored: false };
         // The requestor may be connected to any server, wherever the response came from.
         let redirected = origin.redirected || matches!(origin.kind, Kind::Router | Kind::Gateway);
         let origin = &Origin { redirected, identified: false, ..*origin };
-        let any = self.cross(stager, requestor, hop, origin, &answer, share);
+        let any = self.cross(stager, requestor, hop, origin, &crossing, share);
         if !any && let Some(reply) = expected {
             requestor.responses(0).forget(&reply);
         }
@@ -427,7 +427,7 @@ impl Fanout {
         if !self.hops.is_empty() {
             self.crossings += 1;
             if self.crossings > MAX_CROSSINGS {
-                tell_too_many(origin);
+                report_too_many(origin);
                 return false;
             }
         }
@@ -475,7 +475,7 @@ impl Fanout {
 }
 
 #[cold]
-fn tell_too_many(origin: &Origin<'_>) {
+fn report_too_many(origin: &Origin<'_>) {
     if let Some(client) = origin.client {
         let text = "Message not delivered to all accounts: imports lead it through too many";
         client.limited_warn(text, format_args!("{text}"));
@@ -488,9 +488,9 @@ enum Traced {
     Not,
     /// It is traced up to here, and not delivered.
     Stops,
-    /// It continues with a changed header. `untraced` holds the tracer if the trace ends here, and `answers` is the
+    /// It continues with a changed header. `untraced` holds the tracer if the trace ends here, and `responses` is the
     /// subject that other servers send their traces to.
-    Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, answers: Option<Vec<u8>> },
+    Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, responses: Option<Vec<u8>> },
 }
 
 /// Returns the request with a `Nats-Request-Info` header.

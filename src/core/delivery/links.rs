@@ -1,4 +1,4 @@
-//! The part of a delivery that goes to other servers (spec 05 §4): each connection gets a message once,
+//! The part of a delivery that goes to other servers: each connection gets a message once,
 //! with the queue groups that were chosen for it.
 
 use super::owned::confine_trace;
@@ -26,7 +26,7 @@ pub(super) struct LinkTarget<'m> {
 
 pub(super) type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
 
-/// The most sums in [`ForwardedTraffic`]. They are searched for each message, and a thread may serve thousands of
+/// The maximum number of sums in [`ForwardedTraffic`]. They are searched for each message, and a thread may serve thousands of
 /// accounts between two hand-overs.
 const MAX_SUMS: usize = 8;
 
@@ -260,7 +260,7 @@ impl Fanout {
         if let Some(client) = origin.client
             && Requests::is_measured(message.routed_by())
         {
-            account.results().answers(account, message.routed_by(), client);
+            account.results().responses(account, message.routed_by(), client);
         }
         let message = message.routed_to(&far.subject);
         self.forward_to(stager, account, origin, &message, (&far.link, &[]), share)

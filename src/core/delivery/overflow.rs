@@ -4,14 +4,14 @@ use super::{Fanout, OwnedMessage};
 use crate::core::internal::Endpoint;
 use eventloop::Stager;
 
-/// The answer of a stream whose queue is full (spec 07a §A7.10).
+/// The reply of a stream whose queue is full.
 const TOO_MANY_HEADER: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
-/// Unlike the stream's own answer it names no stream, because only the shard knows the name.
+/// Unlike the stream's own reply it names no stream, because only the shard knows the name.
 const TOO_MANY_BODY: &[u8] =
     br#"{"error":{"code":429,"err_code":10167,"description":"too many requests"},"stream":"","seq":0}"#;
 
 impl Fanout {
-    /// Notes the loss for the log. A publisher that waits for a stream's acknowledgement gets status 429.
+    /// Records the loss for the log. A publisher that waits for a stream's acknowledgement gets status 429.
     #[cold]
     pub(super) fn report_full_inbox(
         &mut self,
@@ -24,11 +24,13 @@ impl Fanout {
             return;
         }
         let owned = OwnedMessage::new(TOO_MANY_HEADER, TOO_MANY_BODY);
-        let answer = owned.message(reply, b"");
+        let response = owned.message(reply, b"");
         let stream = &endpoint.client;
-        // The answer is not part of the refused message's trace.
+        // The reply is not part of the refused message's trace.
         let tracer = self.tracer.take();
-        self.deliver(stager, stream.account(), &stream.origin(), &answer, &mut || owned.payload());
+        self.deliver(stager, stream.account(), &stream.origin(), &response, &mut || {
+            owned.payload()
+        });
         self.tracer = tracer;
     }
 

@@ -6,7 +6,7 @@
 use super::client::Endpoint;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
-use crate::core::message_trace::storing::Storage;
+use crate::core::message_trace::jetstream::Storage;
 use crate::core::peers::ClientShared;
 use crate::core::subscription::{Destination, Subscription};
 use bytes::Bytes;

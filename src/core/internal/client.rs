@@ -213,7 +213,7 @@ impl Endpoint {
             return Err(NotTaken::Unwanted);
         }
         inbox.takes(origin.kind, self.options.stores)?;
-        let batch = stager.parcel(inbox);
+        let batch = stager.batch(inbox);
         let Some(batch) = batch.downcast_mut::<super::Batch>() else {
             return Err(NotTaken::Unwanted);
         };
@@ -244,7 +244,7 @@ impl Endpoint {
             tracer.not_stored(&storage);
             return Err(reason);
         }
-        if let Some(batch) = stager.parcel(&self.client.inbox).downcast_mut::<super::Batch>() {
+        if let Some(batch) = stager.batch(&self.client.inbox).downcast_mut::<super::Batch>() {
             batch.trace_last(storage);
         }
         Ok(())

@@ -4,7 +4,7 @@ use super::batch::Batch;
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use ::sublist::{InterestListener, SublistError};
-use eventloop::{Intake, Parcel, Waiter};
+use eventloop::{BatchSink, SinkBatch, Waiter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -94,7 +94,7 @@ pub struct Inbox {
     arrived: Condvar,
     clock: Condvar,
     /// Empty batches.
-    free: Mutex<Vec<Parcel>>,
+    free: Mutex<Vec<SinkBatch>>,
     closed: AtomicBool,
     /// A copy of the value in `state`, readable without the lock.
     pending_bytes: AtomicUsize,
@@ -441,13 +441,13 @@ impl Inbox {
     }
 }
 
-impl Intake for Inbox {
-    fn parcel(&self) -> Parcel {
+impl BatchSink for Inbox {
+    fn batch(&self) -> SinkBatch {
         self.free.lock().pop().unwrap_or_else(|| Box::<Batch>::default())
     }
 
-    fn hand_over(&self, parcel: Parcel) -> bool {
-        let Ok(batch) = parcel.downcast::<Batch>() else { return false };
+    fn hand_over(&self, sink_batch: SinkBatch) -> bool {
+        let Ok(batch) = sink_batch.downcast::<Batch>() else { return false };
         if batch.is_empty() {
             return false;
         }

@@ -1,5 +1,5 @@
 //! Internal clients: the server components that send and receive messages themselves, such as system services,
-//! JetStream and the account resolver (spec 01 §5, spec 04 §4).
+//! JetStream and the account resolver.
 //!
 //! Each component is a thread with one [`Inbox`]. It subscribes as an internal [`Client`] in any number of
 //! accounts, with its own tag for each subscription. The delivering thread copies matching messages into a
@@ -32,7 +32,7 @@ pub use inbox::{
     INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, INBOX_REFUSE_LINKS_BYTES, Inbox, Wake, Watch,
 };
 pub use publisher::{Outgoing, Publisher};
-pub use service::{Context, Mail, spawn, spawn_owner};
+pub use service::{CommandQueue, Context, spawn, spawn_owner};
 
 #[cfg(test)]
 mod tests;

@@ -29,7 +29,7 @@ pub struct Outgoing<'a> {
 
 /// Stages the messages of one thread, and hands them over.
 ///
-/// Traffic is counted as in spec 01 §15: messages from internal clients do not count as received, but their
+/// Traffic is counted as in the reference: messages from internal clients do not count as received, but their
 /// deliveries count for the account and the server.
 pub struct Publisher {
     server: Arc<ServerCore>,

@@ -59,15 +59,15 @@ impl Context {
 
 /// A queue of orders from other threads to a server component. It is bounded because the senders are few and wait
 /// for their results.
-pub struct Mail<T> {
-    orders: Mutex<Vec<T>>,
+pub struct CommandQueue<T> {
+    commands: Mutex<Vec<T>>,
     inbox: Arc<Inbox>,
 }
 
-impl<T> Mail<T> {
+impl<T> CommandQueue<T> {
     /// Mail for the owner of that inbox.
-    pub fn new(inbox: Arc<Inbox>) -> Mail<T> {
-        Mail { orders: Mutex::new(Vec::new()), inbox }
+    pub fn new(inbox: Arc<Inbox>) -> CommandQueue<T> {
+        CommandQueue { commands: Mutex::new(Vec::new()), inbox }
     }
 
     /// Queues an order and wakes the thread.
@@ -78,7 +78,7 @@ impl<T> Mail<T> {
         if self.inbox.is_closed() {
             return Err(order);
         }
-        self.orders.lock().push(order);
+        self.commands.lock().push(order);
         self.inbox.wake();
         Ok(())
     }
@@ -90,12 +90,12 @@ impl<T> Mail<T> {
 
     /// Whether no order waits.
     pub fn is_empty(&self) -> bool {
-        self.orders.lock().is_empty()
+        self.commands.lock().is_empty()
     }
 
     /// Takes all queued orders.
     pub fn take(&self) -> Vec<T> {
-        std::mem::take(&mut *self.orders.lock())
+        std::mem::take(&mut *self.commands.lock())
     }
 }
 

@@ -7,7 +7,7 @@ use crate::core::account::Account;
 use crate::core::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES};
 use crate::core::server::ServerCore;
 use bytes::Bytes;
-use eventloop::{Intake, Stager};
+use eventloop::{BatchSink, Stager};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -234,7 +234,7 @@ fn a_closed_inbox_gives_what_it_has_and_then_ends() {
 #[test]
 fn waits_end_with_the_deadline_and_with_mail() {
     let inbox = Inbox::new();
-    let mail = Mail::new(inbox.clone());
+    let mail = CommandQueue::new(inbox.clone());
     let mut batches = VecDeque::new();
     assert_eq!(inbox.receive(&mut batches, Some(Instant::now())), Wake::Deadline);
     mail.send(17).expect("is taken");
@@ -303,7 +303,7 @@ fn a_parcel_of_another_kind_is_not_taken() {
 #[test]
 fn owners_who_take_turns_miss_nothing() {
     let inbox = Inbox::new();
-    let mail = Mail::new(inbox.clone());
+    let mail = CommandQueue::new(inbox.clone());
     let mut batches = VecDeque::new();
     mail.send(1).expect("is taken");
     assert!(inbox.wait_for_turn());
@@ -335,7 +335,7 @@ fn owners_who_take_turns_miss_nothing() {
 fn the_owner_who_fell_asleep_last_takes_the_next_turn() {
     const OWNERS: usize = 3;
     let inbox = Inbox::new();
-    let mail = Mail::new(inbox.clone());
+    let mail = CommandQueue::new(inbox.clone());
     let (told, turns) = std::sync::mpsc::channel();
     let all_sleep = || {
         let until = Instant::now() + Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! Latency tracking for exported services (spec 03 §19, spec 04 §9).
+//! Latency tracking for exported services.
 //!
 //! [`sampling`] picks requests to a service with `latency`, and their state is [`Tracked`] beside the pending
 //! response. When the response arrives or the request fails, a [`Measurement`] goes to the system account's thread,
@@ -6,10 +6,10 @@
 //!
 //! Responses of internal clients are not measured, as in the reference.
 
-mod halves;
+mod partial;
 pub mod sampling;
 
-pub use halves::{Half, Halves, Requests};
+pub use partial::{PartialLatencies, PartialLatency, Requests};
 
 use crate::base::format::{Time, nanos};
 use crate::core::account::{Account, ServiceExport};
@@ -22,7 +22,7 @@ use std::time::{Instant, SystemTime};
 
 const TYPE: &str = "io.nats.server.metric.v1.service_latency";
 
-/// A request that is measured, until its answer comes.
+/// A request that is measured, until its reply comes.
 pub struct Tracked {
     requestor: Option<Arc<ClientShared>>,
     share: bool,
@@ -31,7 +31,7 @@ pub struct Tracked {
     since: Instant,
 }
 
-/// Why there is no answer to measure.
+/// Why there is no reply to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The request has no reply subject.
@@ -40,7 +40,7 @@ pub enum Failure {
     InterestLost,
     /// Nobody got the request.
     NoDelivery,
-    /// The answer took too long.
+    /// The reply took too long.
     Timeout,
 }
 
@@ -74,7 +74,7 @@ impl Tracked {
     }
 
     /// Measures a response that came from another server, which measures the service itself.
-    fn answered_elsewhere(&self) -> Measurement {
+    fn replied_elsewhere(&self) -> Measurement {
         let elapsed = self.since.elapsed();
         let mut measured = self.measurement(200, "");
         let requestor_rtt = measured.requestor.as_ref().map(ClientInfo::rtt).unwrap_or_default();
@@ -103,7 +103,7 @@ impl Tracked {
     }
 
     /// Measures a response from a local client.
-    fn answered(&self, responder: &ClientShared) -> Measurement {
+    fn replied(&self, responder: &ClientShared) -> Measurement {
         let (now, elapsed) = (Instant::now(), self.since.elapsed());
         let responder = ClientInfo::shown(responder, true);
         let mut measured = self.measurement(200, "");
@@ -197,37 +197,37 @@ impl Results {
     }
 
     /// Reports a local client's response to a request of `export`, a service of `account`.
-    pub fn answered(
+    pub fn replied(
         &self,
         account: &Arc<Account>,
         export: &ServiceExport,
         tracked: &Tracked,
         responder: &ClientShared,
     ) {
-        self.leave(account, export, || tracked.answered(responder));
+        self.leave(account, export, || tracked.replied(responder));
     }
 
     /// Reports a response from another server to a request of `export` that had that reply subject.
-    pub fn answered_elsewhere(
+    pub fn replied_elsewhere(
         &self,
         account: &Arc<Account>,
         export: &ServiceExport,
         tracked: &Tracked,
         reply: &[u8],
     ) {
-        let report = self.report(account, export, || tracked.answered_elsewhere());
+        let report = self.report(account, export, || tracked.replied_elsewhere());
         if let (Some(system), Some(report)) = (self.system.get(), report) {
-            system.half_measured(Half::Ours(report, reply.to_vec()));
+            system.half_measured(PartialLatency::Ours(report, reply.to_vec()));
         }
     }
 
     /// If another server is measuring the request that a local client responds to, sends it this server's half.
     #[cold]
-    pub fn answers(&self, account: &Account, reply: &[u8], responder: &ClientShared) {
+    pub fn responses(&self, account: &Account, reply: &[u8], responder: &ClientShared) {
         if let Some(system) = self.system.get()
-            && let Some(told) = self.requests.answered(&account.name, reply, responder)
+            && let Some(told) = self.requests.replied(&account.name, reply, responder)
         {
-            system.half_measured(Half::Theirs(told));
+            system.half_measured(PartialLatency::Theirs(told));
         }
     }
 
@@ -264,8 +264,8 @@ impl Results {
         measure: impl FnOnce() -> Measurement,
     ) -> Option<Report> {
         let latency = export.latency.as_ref()?;
-        let is_heard = account.sublist().has_interest(latency.subject.as_bytes());
-        is_heard.then(|| Report {
+        let is_seen = account.sublist().has_interest(latency.subject.as_bytes());
+        is_seen.then(|| Report {
             account: account.clone(),
             subject: latency.subject.clone(),
             measurement: measure(),

@@ -1,4 +1,4 @@
-//! Which requests are measured (spec 03 §19): by chance, or because headers of a tracing system ask
+//! Which requests are measured: by chance, or because headers of a tracing system ask
 //! for it.
 
 use crate::core::message_trace::trigger::is_sampled;

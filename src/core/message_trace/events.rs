@@ -1,4 +1,4 @@
-//! The events of a message trace (spec 04 §10.3). Field order is that of the JSON.
+//! The events of a message trace. Field order is that of the JSON.
 
 use super::HeaderMap;
 use crate::base::format::{Time, is_default};

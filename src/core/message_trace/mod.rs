@@ -1,11 +1,11 @@
-//! Message tracing: reports the path of one message to the subject that a header names (spec 04 §10).
+//! Message tracing: reports the path of one message to the subject that a header names.
 //!
 //! [`trigger`] reads the headers; a [`Tracer`] accompanies the message through the delivery path and records what
 //! happens to it; [`events`] defines the report. An untraced message costs one scan of its header names, and a
 //! message without headers nothing.
 
 pub mod events;
-pub mod storing;
+pub mod jetstream;
 pub mod trigger;
 
 use crate::base::config::text::quote;
@@ -20,10 +20,10 @@ use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
 use events::{Detail, Event, Message, Request};
+use jetstream::{Storage, Storing};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use storing::{Storage, Storing};
 use trigger::Headers;
 
 /// The header that names the subject for a message's traces.

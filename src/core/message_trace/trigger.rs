@@ -1,4 +1,4 @@
-//! The headers that ask for a trace (spec 04 §10.1).
+//! The headers that ask for a trace.
 
 use super::{DESTINATION, DISABLED, HeaderMap};
 
@@ -42,7 +42,7 @@ pub fn is_sampled(value: &[u8]) -> bool {
 }
 
 /// Whether a header block may request a trace. A cheap check with false positives.
-pub fn may_ask(header: &[u8]) -> bool {
+pub fn may_request(header: &[u8]) -> bool {
     let Some(mut block) = header.strip_prefix(VERSION_LINE) else { return false };
     while let Some(colon) = memchr::memchr(b':', block) {
         let key = block.get(..colon).unwrap_or_default();
@@ -61,7 +61,7 @@ impl Headers {
     pub fn parse(header: &[u8]) -> Option<Headers> {
         let mut block = header.strip_prefix(VERSION_LINE)?;
         let mut map = HeaderMap::new();
-        let (mut asked, mut external) = (false, false);
+        let (mut requested, mut external) = (false, false);
         while let Some((key, value, rest)) = next(block) {
             block = rest;
             if key.is_empty() || value.is_empty() {
@@ -69,16 +69,16 @@ impl Headers {
             }
             if key.eq_ignore_ascii_case(TRACE_PARENT) {
                 external |= is_sampled(value);
-            } else if !asked && key == DESTINATION.as_bytes() {
+            } else if !requested && key == DESTINATION.as_bytes() {
                 if value == DISABLED.as_bytes() {
                     return None;
                 }
-                asked = true;
+                requested = true;
             }
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             map.entry(text(key)).or_default().push(text(value));
         }
-        (asked || external).then_some(Headers { map, external: !asked })
+        (requested || external).then_some(Headers { map, external: !requested })
     }
 
     /// The first value of a header.
@@ -105,7 +105,7 @@ mod tests {
     fn parse(lines: &str) -> Option<Headers> {
         let header = format!("NATS/1.0\r\n{lines}\r\n");
         let parsed = Headers::parse(header.as_bytes());
-        assert!(parsed.is_none() || may_ask(header.as_bytes()), "{lines}");
+        assert!(parsed.is_none() || may_request(header.as_bytes()), "{lines}");
         parsed
     }
 

@@ -8,8 +8,8 @@ use crate::base::tls::TlsState;
 use crate::core::account::StreamImport;
 use crate::core::account::imports::remove_shadows;
 use crate::core::account::rate_limits::RateLimitInfo;
+use crate::core::auth::delivery_filter::DeliveryFilter;
 use crate::core::auth::permissions::Permissions;
-use crate::core::auth::screen::Screen;
 use crate::core::delivery::Message;
 use crate::core::peers::token::UserToken;
 use crate::core::server::Notice;
@@ -155,14 +155,14 @@ pub struct ClientShared {
     rtt_nanos: AtomicU64,
     /// When the last PING was sent: nanoseconds after the start of the server, 0 for never.
     ping_sent: AtomicU64,
-    /// PINGs without an answer.
+    /// PINGs without a reply.
     pings_outstanding: AtomicI64,
     subscriptions: Mutex<Subscriptions>,
     /// Subscriptions in accounts whose streams its own imports, by the address of the
     /// subscription they belong to.
     shadows: Mutex<Option<Box<Shadows>>>,
     /// The permission checks at delivery; `None` for most connections, see [`Traits`].
-    screen: Mutex<Option<Box<Screen>>>,
+    delivery_filter: Mutex<Option<Box<DeliveryFilter>>>,
     label: Mutex<ConnectionLabel>,
     details: Mutex<Details>,
     /// Set when another thread wants the connection closed, with the reason.
@@ -215,7 +215,7 @@ impl ClientShared {
             pings_outstanding: AtomicI64::new(0),
             subscriptions: Mutex::default(),
             shadows: Mutex::default(),
-            screen: Mutex::new(None),
+            delivery_filter: Mutex::new(None),
             label: Mutex::new(label),
             details: Mutex::new(Details::default()),
             wanted_end: Mutex::new(None),
@@ -341,11 +341,12 @@ impl ClientShared {
         let tracks = permissions.is_some_and(|p| p.responses().is_some());
         let holds = checks_reads || (permissions.is_some() && self.traits().holds_denied());
         {
-            let mut screen = self.screen.lock();
-            let before = screen.take();
-            *screen = permissions.map(|p| Box::new(Screen::after(before, p.clone())));
-            if let Some(screen) = screen.as_mut().filter(|_| checks_reads) {
-                screen.hold_unreadable();
+            let mut delivery_filter = self.delivery_filter.lock();
+            let before = delivery_filter.take();
+            *delivery_filter =
+                permissions.map(|p| Box::new(DeliveryFilter::after(before, p.clone())));
+            if let Some(delivery_filter) = delivery_filter.as_mut().filter(|_| checks_reads) {
+                delivery_filter.hold_unreadable();
             }
         }
         self.set_trait(HOLDS_DENIED, holds);
@@ -356,18 +357,21 @@ impl ClientShared {
     /// checked do not reach it any more.
     pub(crate) fn forget_permissions(&self) {
         self.set_trait(HAS_ENDED, true);
-        *self.screen.lock() = None;
+        *self.delivery_filter.lock() = None;
     }
 
     /// What its user may do; `None` is everything.
     pub fn permissions(&self) -> Option<Arc<Permissions>> {
-        self.screen.lock().as_ref().map(|screen| screen.permissions().clone())
+        self.delivery_filter
+            .lock()
+            .as_ref()
+            .map(|delivery_filter| delivery_filter.permissions().clone())
     }
 
     /// From now on, messages on denied subjects are held back.
     pub fn hold_denied(&self) {
-        if let Some(screen) = &mut *self.screen.lock() {
-            screen.hold_denied();
+        if let Some(delivery_filter) = &mut *self.delivery_filter.lock() {
+            delivery_filter.hold_denied();
             self.set_trait(HOLDS_DENIED, true);
         }
     }
@@ -375,8 +379,8 @@ impl ClientShared {
     /// Whether a message may go to a subscription of that queue group (empty for none).
     #[cold]
     pub fn passes_screen(&self, subject: &[u8], queue: &[u8]) -> bool {
-        match &mut *self.screen.lock() {
-            Some(screen) => screen.passes(subject, queue),
+        match &mut *self.delivery_filter.lock() {
+            Some(delivery_filter) => delivery_filter.passes(subject, queue),
             None => self.traits().0 & HAS_ENDED == 0,
         }
     }
@@ -384,16 +388,18 @@ impl ClientShared {
     /// Grants permission to respond to a delivered message's reply subject.
     #[cold]
     pub fn delivered_reply(&self, reply: &[u8]) {
-        if let Some(screen) = &mut *self.screen.lock() {
-            screen.delivered(reply, Instant::now());
+        if let Some(delivery_filter) = &mut *self.delivery_filter.lock() {
+            delivery_filter.delivered(reply, Instant::now());
         }
     }
 
     /// Whether the subject is one of a reply that may be published to; uses the grant.
     #[cold]
     pub fn takes_reply(&self, subject: &[u8]) -> bool {
-        let mut screen = self.screen.lock();
-        screen.as_mut().is_some_and(|screen| screen.takes_reply(subject, Instant::now()))
+        let mut delivery_filter = self.delivery_filter.lock();
+        delivery_filter
+            .as_mut()
+            .is_some_and(|delivery_filter| delivery_filter.takes_reply(subject, Instant::now()))
     }
 
     /// Records activity of the client at that time, in nanoseconds since the epoch.
@@ -439,7 +445,7 @@ impl ClientShared {
         out.extend_from_slice(encode::PING);
     }
 
-    /// Appends a PING to measure the round-trip time, if the client can be expected to answer yet (spec 01 §9.3).
+    /// Appends a PING to measure the round-trip time, if the client can be expected to answer yet.
     #[cold]
     pub fn ping_for_rtt(&self, out: &mut Vec<u8>) {
         let age = self.start.elapsed().unwrap_or_default();
@@ -448,7 +454,7 @@ impl ClientShared {
         }
     }
 
-    /// PINGs without an answer.
+    /// PINGs without a reply.
     pub fn pings_outstanding(&self) -> i64 {
         self.pings_outstanding.load(Ordering::Relaxed)
     }
@@ -644,7 +650,7 @@ impl ClientShared {
         self.log(Level::Warn, "", message);
     }
 
-    /// Logs a warning unless one of that kind was logged lately (spec 01 §13.1). `format` names the
+    /// Logs a warning unless one of that kind was logged lately. `format` names the
     /// kind: the text with its variable parts left out.
     pub fn limited_warn(&self, format: &str, message: fmt::Arguments<'_>) {
         let label = self.label.lock();
@@ -713,7 +719,7 @@ impl ClientShared {
         self.trace_op(Direction::Internal, "DELSUB", Some(sub.sid()));
     }
 
-    /// Logs at debug level that an auto-unsubscribe limit was reached (spec 01 §5.8).
+    /// Logs at debug level that an auto-unsubscribe limit was reached.
     pub fn reached_max(&self, sub: &Subscription, exceeded: bool) {
         if exceeded {
             self.debug(format_args!("Auto-unsubscribe limit [{}] exceeded", sub.max()));

@@ -1,5 +1,5 @@
 //! The description of a client connection in events, in requests to services of other accounts and in latency
-//! measurements (spec 04 §5.1). Field order is that of the JSON.
+//! measurements. Field order is that of the JSON.
 
 use super::ClientShared;
 use crate::base::format::{Time, is_default, nanos};

@@ -1,4 +1,4 @@
-//! Closed connections, as `/connz` shows them (spec 04 §3.2).
+//! Closed connections, as `/connz` shows them.
 //!
 //! A [`ClosedClient`] holds copies of what is shown and nothing else of the connection, so that
 //! permissions, subscriptions and queues are freed when the connection ends. [`ClosedClients`] is

@@ -4,7 +4,7 @@ use super::compression::Level;
 use super::filter::Filter;
 use crate::base::tls::TlsState;
 use crate::core::account::Account;
-use crate::core::auth::screen;
+use crate::core::auth::delivery_filter;
 use crate::core::delivery::OwnedMessage;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use crate::core::peers::{ClientShared, LinkLimits};
@@ -150,7 +150,7 @@ pub struct Link {
     /// The connection as a client, by which services and monitoring identify it; leafnodes only.
     pub peer: Option<Arc<ClientShared>>,
     /// For a leafnode with response permissions: the reply subjects that it may respond to.
-    pub answers: Option<Mutex<screen::Screen>>,
+    pub responses: Option<Mutex<delivery_filter::DeliveryFilter>>,
     /// For monitoring.
     pub shown: Shown,
 }
@@ -186,7 +186,7 @@ impl Link {
     }
 
     /// A request whose `Nats-Request-Info` names a local account, with the name that
-    /// the account has on the hub (spec 05 §4.3); nothing for other messages.
+    /// the account has on the hub; nothing for other messages.
     fn with_remote_account(
         &self,
         account: &Account,
@@ -255,11 +255,11 @@ impl Link {
         share: Share<'_>,
     ) -> Option<usize> {
         let subject = message.routed_by();
-        if let Some(answers) = &self.answers
+        if let Some(responses) = &self.responses
             && !message.reply.is_empty()
         {
             let reply = message.far_reply.filter(|_| self.hub).unwrap_or(message.reply);
-            answers.lock().delivered(reply, Instant::now());
+            responses.lock().delivered(reply, Instant::now());
         }
         let with_headers = message.header_len > 0 && self.headers;
         let skip = if with_headers { 0 } else { message.header_len };

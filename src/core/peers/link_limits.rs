@@ -2,10 +2,10 @@
 
 use crate::base::logging::{Level, Logger};
 use crate::core::server::ServerCore;
+use parser::compat::quote::quote;
 use parser::line::link_control_line_limit;
 use parser::link::counted_size;
 use parser::link::encode::{CheckedLine, EncodeError, InterestLine, MAX_LINE_BYTES, MessageLine};
-use parser::quote::quote;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;

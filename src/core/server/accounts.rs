@@ -3,10 +3,10 @@
 use super::{Notice, ServerCore};
 use crate::base::config::options::Options;
 use crate::core::account::{Account, Accounts, Pairs};
-use crate::core::auth::callout::Ask;
-use crate::core::auth::token_user::Done;
+use crate::core::auth::callout::CalloutRequest;
+use crate::core::auth::jwt_user::Done;
 use crate::core::peers::ClientShared;
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 use std::sync::Arc;
 
 impl ServerCore {
@@ -90,9 +90,9 @@ impl ServerCore {
         self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
     }
 
-    /// Asks an authorization service about a connection, which gets [`Notice::CalloutAnswered`]. Returns
+    /// Asks an authorization service about a connection, which gets [`Notice::CalloutReplied`]. Returns
     /// `false` if the server cannot ask.
-    pub fn call_out(&self, ask: Ask) -> bool {
+    pub fn call_out(&self, ask: CalloutRequest) -> bool {
         self.hooks.callouts.get().is_some_and(|callouts| callouts.ask(ask))
     }
 }

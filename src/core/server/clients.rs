@@ -98,7 +98,7 @@ impl ServerCore {
     /// Closes the newest connections of an account that exceed its cluster-wide limits. Other servers do the same,
     /// so more than necessary may be closed; those reconnect.
     pub fn expel_over_limit(&self, account: &Account) {
-        let (limits, elsewhere) = (account.limits(), account.elsewhere.total());
+        let (limits, elsewhere) = (account.limits(), account.remote_connections.total());
         let leafnodes = account.leafnodes.load(Ordering::Relaxed);
         let expel =
             || Notice::Expel(ClosedState::MaxAccountConnectionsExceeded, TOO_MANY_CONNECTIONS);
@@ -119,7 +119,7 @@ impl ServerCore {
     }
 
     /// Notifies an account's clients and leafnodes that it has changed, and updates its shadow subscriptions.
-    pub fn tell_account_changed(&self, account: &Arc<Account>) {
+    pub fn notify_account_changed(&self, account: &Arc<Account>) {
         account.renew_shadows();
         for client in account.client_ids().into_iter().filter_map(|cid| self.client(cid)) {
             client.notify(Notice::AccountChanged);

@@ -25,8 +25,8 @@ use crate::base::logging::Logger;
 use crate::core::account::Accounts;
 use crate::core::auth::Authenticator;
 use crate::core::auth::callout::Callouts;
+use crate::core::auth::jwt_user::AccountFetcher;
 use crate::core::auth::pool::HashPool;
-use crate::core::auth::token_user::AccountFetcher;
 use crate::core::events::Events;
 use crate::core::peers::{ClientShared, ClosedClients, Links};
 use ahash::RandomState;
@@ -97,7 +97,7 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
 }
 
 impl ServerCore {
-    /// The core of a server that does not listen yet. The options' baseline is set and validated.
+    /// The core of a server that does not listen yet. The options have their defaults and are validated.
     ///
     /// # Errors
     /// Returns a message for the operator if the accounts are inconsistent or the system provides no randomness.
@@ -224,7 +224,7 @@ impl ServerCore {
         }
     }
 
-    /// Replaces the options and the settings derived from them, for new connections (spec 02 §11.6).
+    /// Replaces the options and the settings derived from them, for new connections.
     pub(crate) fn replace_options(&self, options: Arc<Options>, authenticator: Arc<Authenticator>) {
         *self.settings.write() = Arc::new(Settings::from_options(&options));
         let auth_required = authenticator.required();

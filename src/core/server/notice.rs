@@ -2,7 +2,7 @@
 
 use crate::base::closed::ClosedState;
 use crate::core::auth::callout::Outcome;
-use crate::core::auth::token_user::Fetched;
+use crate::core::auth::jwt_user::Fetched;
 use eventloop::Token;
 
 /// Something that a connection handles on its own reactor.
@@ -18,7 +18,7 @@ pub enum Notice {
     /// The account that the login waits for is loaded, or the reason why it is not.
     AccountFetched(Fetched),
     /// The authorization service has decided about the login.
-    CalloutAnswered(Box<Outcome>),
+    CalloutReplied(Box<Outcome>),
     /// The connection's account has changed.
     AccountChanged,
 }

@@ -63,7 +63,7 @@ fn millis(d: Duration) -> u64 {
 }
 
 impl Settings {
-    /// From options whose baseline is set.
+    /// From options whose defaults are applied.
     pub fn from_options(o: &Options) -> Settings {
         let or = |own: Duration, general| millis(if own.is_zero() { general } else { own });
         Settings {

@@ -1,4 +1,4 @@
-//! A changed option, and its lines in the log (spec 02 §11.5).
+//! A changed option, and its lines in the log.
 
 use crate::base::config::options::{LogFormat, Options};
 use crate::base::config::text::{duration, float, quote_list};

@@ -1,4 +1,4 @@
-//! Finds the changed options, and checks that a running server can apply them (spec 02 §11.3, §11.4).
+//! Finds the changed options, and checks that a running server can apply them.
 //!
 //! A pure function from old and new options to the changes or the reference's error. Options are compared in the
 //! reference's order, because only the first unsupported change is reported.
@@ -111,7 +111,7 @@ fn handshake(tls: &TlsOptions) -> TlsOptions {
     }
 }
 
-/// Lists the changes in the reference's order. Both options must have their baseline set, and `new` must be validated.
+/// Lists the changes in the reference's order. Both options must have their defaults applied, and `new` must be validated.
 ///
 /// # Errors
 /// Returns a message for the operator that names the first unsupported change.

@@ -1,4 +1,4 @@
-//! Reloading the configuration of a running server (spec 02 §11).
+//! Reloading the configuration of a running server.
 //!
 //! * [`compare`]: finds the changed options and rejects unsupported changes;
 //! * [`change`]: one change, and its lines in the log;
@@ -27,8 +27,8 @@ use crate::base::config::validate::validate;
 use crate::base::jwt::VerifiedClaims;
 use crate::base::process::{banner, pid_file};
 use crate::base::tls::ServerTls;
-use crate::connections::links::gateways::GatewayTls;
-use crate::connections::links::leafnodes::LeafTls;
+use crate::connections::links::gateway::manager::GatewayTls;
+use crate::connections::links::leafnode::manager::LeafTls;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::Reloaded;
 use crate::core::auth::Authenticator;
@@ -175,7 +175,7 @@ fn load(server: &Server) -> Result<Options, String> {
     }
     let launch = server.launch().ok_or(without_file)?;
     let mut options = cli::load_again(&launch.arguments, &ProcessEnvironment, &VerifiedClaims)?;
-    options.set_baseline();
+    options.apply_defaults();
     validate(&mut options, &VerifiedClaims)?;
     Ok(options)
 }

@@ -1,4 +1,4 @@
-//! `-t`: runs all startup checks at once, without side effects (spec 02 §7).
+//! `-t`: runs all startup checks at once, without side effects.
 //!
 //! It does not check whether ports are free, since a running server may hold them, or whether resolvers and OCSP
 //! responders are reachable.
@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// Checks whether a server would start with this configuration.
 pub fn check(startup: Startup) -> Exit {
     let Startup { mut options, mut report } = startup;
-    options.set_baseline();
+    options.apply_defaults();
     let mut found = findings(&mut options, &VerifiedClaims);
     found.extend(addresses(&options));
     found.extend(parts(&options));

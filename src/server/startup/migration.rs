@@ -16,8 +16,8 @@ use crate::base::tls::{ServerTls, certificates, server::expiry};
 use crate::connections::links::tls::NO_STAPLE_WHEN_DIALING;
 use crate::services::jetstream::recovery::recover_store;
 use crate::services::jetstream::survey::{Asset, Config, Survey};
-use jetstream::api_level;
-use jetstream::consumers::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
+use jetstream::api::level;
+use jetstream::consumer::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
 use std::fmt::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -89,7 +89,7 @@ pub fn check_migration(startup: Startup) -> Exit {
     let mut options = startup.options.clone();
     let mut notes = Notes { places: startup.report.places.clone(), lines: Vec::new() };
     let mut exit = check(startup);
-    options.set_baseline();
+    options.apply_defaults();
     configuration(&options, &mut notes);
     for (keys, tls) in tls_blocks(&options) {
         tls_block(keys, tls, &options, &mut notes);
@@ -118,7 +118,7 @@ pub fn check_migration(startup: Startup) -> Exit {
 /// take it over.
 pub fn recover(startup: Startup) -> Exit {
     let (mut options, mut lines) = (startup.options, Vec::new());
-    options.set_baseline();
+    options.apply_defaults();
     let exit = match recover_store(&options, &mut lines) {
         Ok(()) => Exit::default(),
         Err(error) => Exit::failure(&error.to_string()),
@@ -291,7 +291,7 @@ fn asset(Asset { name, config }: &Asset, notes: &mut Notes) {
             notes.add(Kind::Problem, "", &format!("meta.inf of {name} cannot be read: {reason}"));
         }
         Config::Plain(fields) => {
-            if !api_level::supports(&fields.metadata) {
+            if !level::supports(&fields.metadata) {
                 let text = format!("{name} needs a newer server, and stays offline here");
                 notes.add(Kind::Problem, "", &text);
             }

@@ -1,4 +1,4 @@
-//! The authorization callout: a service decides who a connection is (spec 03 §26).
+//! The authorization callout: a service decides who a connection is.
 //!
 //! * [`request`]: builds the request to the service;
 //! * [`response`]: validates its response;

@@ -1,4 +1,4 @@
-//! The authorization request that describes a connection to the service (spec 03 §26.3).
+//! The authorization request that describes a connection to the service.
 
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::jwt::authorization::{

@@ -1,18 +1,18 @@
-//! Validation of an authorization service's response (spec 03 §26.4).
+//! Validation of an authorization service's response.
 //!
-//! [`judge`] makes all checks that do not need the user's target account; [`place`] makes the rest.
+//! [`validate`] makes all checks that do not need the user's target account; [`place`] makes the rest.
 
 use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::config::text::quote;
-use crate::base::jwt::template::{self, AccountFacts};
+use crate::base::jwt::template::{self, AccountSpec};
 use crate::base::jwt::{
     UserClaims, UserPermissions, decode_authorization_response, decode_user, times,
 };
 use crate::core::account::Account;
 use crate::core::account::trust::Trust;
 use crate::core::auth::User;
-use crate::core::auth::token_user::{connection_types, user_of};
+use crate::core::auth::jwt_user::{connection_types, user_of};
 use jiff::Timestamp;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Refusal {
 }
 
 /// A response that has passed the checks that do not need the target account.
-pub struct Judged {
+pub struct ValidatedResponse {
     /// The user.
     pub claims: UserClaims,
     /// The name of the target account.
@@ -87,15 +87,15 @@ pub struct Judged {
 /// Opens a sealed answer.
 pub type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
-/// Checks an answer. `open` is there if the request was sealed.
+/// Checks a reply. `open` is there if the request was sealed.
 ///
 /// # Errors
 /// Returns the reason if the connection is refused.
-pub fn judge(
+pub fn validate(
     body: &[u8],
     open: Option<Open<'_>>,
     expected: &Expectation<'_>,
-) -> Result<Judged, Refusal> {
+) -> Result<ValidatedResponse, Refusal> {
     let account = quote(expected.account);
     let refuse = |text: String| Err(Refusal::because(text));
     if body.is_empty() {
@@ -149,7 +149,7 @@ pub fn judge(
     let claims = decode_user(&response.jwt).map_err(|e| Refusal::because(e.to_string()))?;
     check_user(&claims, expected)?;
     let placement = placement(&claims, expected)?;
-    Ok(Judged { claims, placement })
+    Ok(ValidatedResponse { claims, placement })
 }
 
 fn check_user(claims: &UserClaims, expected: &Expectation<'_>) -> Result<(), Refusal> {
@@ -246,7 +246,7 @@ pub fn no_account(placement: &str, account: &str, error: &str) -> Refusal {
     ))
 }
 
-/// Creates the response's user in its target account. `asked` is the account of the service.
+/// Creates the response's user in its target account. `requested` is the account of the service.
 ///
 /// # Errors
 /// Returns the reason if the connection is refused.
@@ -254,7 +254,7 @@ pub fn place(
     mut claims: UserClaims,
     account: Arc<Account>,
     arrival: &Arrival,
-    asked: &str,
+    requested: &str,
     now: Timestamp,
 ) -> Result<User, Refusal> {
     let trust = account.trust();
@@ -272,18 +272,18 @@ pub fn place(
             if !claims.has_empty_permissions() {
                 return Err(invalid("scoped users require no permissions or limits set"));
             }
-            let facts = AccountFacts { name: &trust.name, tags: &trust.tags };
+            let facts = AccountSpec { name: &trust.name, tags: &trust.tags };
             claims.user = template::expand(&found.template, &claims, facts).map_err(|e| {
                 Refusal::because(format!("user JWT generated invalid permissions: {e}"))
             })?;
             scope = Some(found.clone());
             // The scope may restrict the user, too.
             check_proxy(&claims.user, arrival)?;
-            check_arrival(&claims, arrival, asked, now)?;
+            check_arrival(&claims, arrival, requested, now)?;
         }
         if trust.is_revoked(&claims.base.subject, claims.base.issued_at) {
-            let asked = quote(asked);
-            let text = format!("authorized user on account {asked} has been revoked");
+            let requested = quote(requested);
+            let text = format!("authorized user on account {requested} has been revoked");
             return Err(Refusal::because(text));
         }
     }

@@ -1,18 +1,18 @@
-//! The thread that asks authorization services and waits for their answers.
+//! The thread that asks authorization services and waits for their replies.
 
 use super::XKEY_HEADER;
 use super::request::build;
-use super::response::{Arrival, Authority, Expectation, Refusal, judge, no_account, place};
+use super::response::{Arrival, Authority, Expectation, Refusal, no_account, place, validate};
 use crate::base::closed::ClosedState;
 use crate::base::config::text::quote;
 use crate::base::jwt::UserClaims;
 use crate::core::account::Account;
-use crate::core::auth::callout::{Ask, Callouts};
+use crate::core::auth::callout::{CalloutRequest, Callouts};
+use crate::core::auth::callout::{CalloutTarget, Policy};
 use crate::core::auth::callout::{Outcome, SUBJECT};
-use crate::core::auth::callout::{Policy, Subjected};
 use crate::core::delivery::Kind;
 use crate::core::internal::{
-    self, Client, Context, Inbox, Interest, Mail, Outgoing, Received, Wake,
+    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, Wake,
 };
 use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
@@ -30,22 +30,22 @@ const SEAL_VERSION: &[u8] = b"xkv1";
 const SEAL_HEAD_BYTES: usize = SEAL_VERSION.len() + 24;
 
 /// An order for the callout thread.
-pub enum Order {
+pub enum Command {
     /// Send a request about a connection.
-    Ask(Box<Ask>),
+    Ask(Box<CalloutRequest>),
     /// The result of fetching the target account, for the request with that reply subject.
     Fetched(Vec<u8>, Result<(), String>),
 }
 
 /// This thread's internal client and reply subscription in one account.
-struct Seat {
+struct CalloutClient {
     client: Arc<Client>,
     _interest: Interest,
 }
 
 /// A request that was sent.
 struct Pending {
-    ask: Box<Ask>,
+    ask: Box<CalloutRequest>,
     account: Arc<Account>,
     user_key: String,
     deadline: Instant,
@@ -55,7 +55,7 @@ struct Pending {
 
 impl Pending {
     fn arrival(&self) -> Arrival {
-        let Subjected { kind, proxy_required, trusted_proxy, .. } = self.ask.subjected;
+        let CalloutTarget { kind, proxy_required, trusted_proxy, .. } = self.ask.subjected;
         let address = self.ask.client.peer().ip().to_canonical();
         Arrival { kind, address, proxy_required, trusted_proxy }
     }
@@ -63,8 +63,8 @@ impl Pending {
 
 struct Thread {
     context: Context,
-    orders: Arc<Mail<Order>>,
-    seats: HashMap<u32, Seat>,
+    commands: Arc<CommandQueue<Command>>,
+    seats: HashMap<u32, CalloutClient>,
     /// The pending requests, by reply subject.
     pending: HashMap<Vec<u8>, Pending>,
 }
@@ -73,34 +73,34 @@ struct Thread {
 ///
 /// # Errors
 /// The system cannot create a thread.
-fn start(server: &Arc<ServerCore>) -> io::Result<Arc<Mail<Order>>> {
+fn start(server: &Arc<ServerCore>) -> io::Result<Arc<CommandQueue<Command>>> {
     let inbox = Inbox::new();
-    let orders = Arc::new(Mail::new(inbox.clone()));
-    let own = orders.clone();
+    let commands = Arc::new(CommandQueue::new(inbox.clone()));
+    let own = commands.clone();
     internal::spawn(server, "callout", inbox, move |context| {
-        Thread { context, orders: own, seats: HashMap::new(), pending: HashMap::new() }.run();
+        Thread { context, commands: own, seats: HashMap::new(), pending: HashMap::new() }.run();
     })?;
-    Ok(orders)
+    Ok(commands)
 }
 
 /// The handle to the callout thread, which the first login that needs it starts.
 #[derive(Default)]
-pub struct CalloutThread(Mutex<Option<Arc<Mail<Order>>>>);
+pub struct CalloutThread(Mutex<Option<Arc<CommandQueue<Command>>>>);
 
 impl Callouts for CalloutThread {
-    fn ask(&self, ask: Ask) -> bool {
+    fn ask(&self, ask: CalloutRequest) -> bool {
         let server = &ask.client.server;
-        let orders = match &mut *self.0.lock() {
-            Some(orders) => orders.clone(),
+        let commands = match &mut *self.0.lock() {
+            Some(commands) => commands.clone(),
             none => match start(server) {
-                Ok(orders) => none.insert(orders).clone(),
+                Ok(commands) => none.insert(commands).clone(),
                 Err(e) => {
                     server.log.errorf(format_args!("No thread for authorization callouts: {e}"));
                     return false;
                 }
             },
         };
-        orders.send(Order::Ask(Box::new(ask))).is_ok()
+        commands.send(Command::Ask(Box::new(ask))).is_ok()
     }
 }
 
@@ -111,14 +111,14 @@ impl Thread {
             let wake = self.context.wait(deadline);
             while let Some(batch) = self.context.next_batch() {
                 for message in batch.iter() {
-                    self.answered(&message);
+                    self.replied(&message);
                 }
                 self.context.settle(batch);
             }
-            for order in self.orders.take() {
-                match order {
-                    Order::Ask(ask) => self.ask(ask),
-                    Order::Fetched(reply, fetched) => self.fetched(&reply, fetched),
+            for command in self.commands.take() {
+                match command {
+                    Command::Ask(ask) => self.ask(ask),
+                    Command::Fetched(reply, fetched) => self.fetched(&reply, fetched),
                 }
             }
             self.expire();
@@ -134,17 +134,17 @@ impl Thread {
 
     // ---- requests ----
 
-    fn ask(&mut self, ask: Box<Ask>) {
+    fn ask(&mut self, ask: Box<CalloutRequest>) {
         if ask.client.egress.is_closed() {
             return;
         }
         if let Err((ask, text)) = self.send(ask) {
             self.server().log.warnf(format_args!("{text}"));
-            tell(&ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
+            notify(&ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
         }
     }
 
-    fn send(&mut self, ask: Box<Ask>) -> Result<(), (Box<Ask>, String)> {
+    fn send(&mut self, ask: Box<CalloutRequest>) -> Result<(), (Box<CalloutRequest>, String)> {
         let server = self.server();
         let account = match &ask.subjected.policy {
             Policy::Configured(callout) => match server.account(&callout.account) {
@@ -215,7 +215,7 @@ impl Thread {
         let hash = crate::base::identity::node_hash(&server.info().server_name);
         let subject = format!("$SYS._INBOX.{hash}.*");
         let interest = client.subscribe(subject.as_bytes(), None, 0).ok()?;
-        let seat = Seat { client: client.clone(), _interest: interest };
+        let seat = CalloutClient { client: client.clone(), _interest: interest };
         self.seats.insert(account.id, seat);
         Some(client)
     }
@@ -228,7 +228,7 @@ impl Thread {
 
     // ---- responses ----
 
-    fn answered(&mut self, message: &Received<'_>) {
+    fn replied(&mut self, message: &Received<'_>) {
         let Some(pending) = self.pending.get(message.subject) else { return };
         if pending.placing.is_some() {
             // Ignore a second response to the same request.
@@ -238,13 +238,13 @@ impl Thread {
         if !same {
             return;
         }
-        match self.judge(pending, message.body) {
+        match self.validate(pending, message.body) {
             Err(refusal) => self.refuse(message.subject, &refusal),
             Ok((claims, placement)) => self.place(message.subject, claims, placement),
         }
     }
 
-    fn judge(&self, pending: &Pending, body: &[u8]) -> Result<(UserClaims, String), Refusal> {
+    fn validate(&self, pending: &Pending, body: &[u8]) -> Result<(UserClaims, String), Refusal> {
         let server = self.context.server();
         let policy = &pending.ask.subjected.policy;
         let trust = pending.account.trust().unwrap_or_default();
@@ -282,7 +282,7 @@ impl Thread {
         };
         let open: Option<super::response::Open<'_>> =
             if policy.xkey().is_empty() { None } else { Some(&open) };
-        judge(body, open, &expected).map(|judged| (judged.claims, judged.placement))
+        validate(body, open, &expected).map(|validated| (validated.claims, validated.placement))
     }
 
     /// Puts the user into the account, which may have to be fetched first.
@@ -297,10 +297,10 @@ impl Thread {
             !with_claims || (account.trust().is_some() && !account.is_expired())
         });
         if !there && with_claims {
-            let (orders, key) = (self.orders.clone(), reply.to_vec());
+            let (commands, key) = (self.commands.clone(), reply.to_vec());
             let done = move |fetched| {
                 // This fails only if the thread has stopped, and then no connection is waiting.
-                let _ = orders.send(Order::Fetched(key, fetched));
+                let _ = commands.send(Command::Fetched(key, fetched));
             };
             if server.fetch_account_then(placement.clone(), Box::new(done)) {
                 if let Some(pending) = self.pending.get_mut(reply) {
@@ -312,8 +312,8 @@ impl Thread {
         let Some(pending) = self.pending.remove(reply) else { return };
         let placed = match account.filter(|_| there) {
             Some(account) => {
-                let asked = &pending.account.name;
-                place(claims, account, &pending.arrival(), asked, Timestamp::now())
+                let requested = &pending.account.name;
+                place(claims, account, &pending.arrival(), requested, Timestamp::now())
             }
             None => Err(no_account(&placement, &pending.account.name, "account missing")),
         };
@@ -327,7 +327,7 @@ impl Thread {
                     token.tags.clone_from(&came_with.tags);
                     name = std::mem::replace(&mut token.name, came_with.name_tag.clone());
                 }
-                tell(&pending.ask.client, Outcome::Granted(Arc::new(user), name));
+                notify(&pending.ask.client, Outcome::Granted(Arc::new(user), name));
             }
             Err(refusal) => self.say_refused(&pending, &refusal),
         }
@@ -359,7 +359,7 @@ impl Thread {
             let Pending { ask, account, .. } = pending;
             system.refused_in_account(&ask.client, account, &refusal.text);
         }
-        tell(&pending.ask.client, Outcome::Refused(refusal.state));
+        notify(&pending.ask.client, Outcome::Refused(refusal.state));
     }
 
     fn expire(&mut self) {
@@ -380,11 +380,11 @@ impl Thread {
             if let Some(system) = server.events() {
                 system.refused_in_account(&pending.ask.client, &pending.account, "");
             }
-            tell(&pending.ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
+            notify(&pending.ask.client, Outcome::Refused(ClosedState::AuthenticationViolation));
         }
     }
 }
 
-fn tell(client: &Arc<ClientShared>, outcome: Outcome) {
-    client.notify(Notice::CalloutAnswered(Box::new(outcome)));
+fn notify(client: &Arc<ClientShared>, outcome: Outcome) {
+    client.notify(Notice::CalloutReplied(Box::new(outcome)));
 }

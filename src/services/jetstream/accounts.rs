@@ -9,10 +9,10 @@ use super::Handle;
 use super::worker::now;
 use crate::base::process::scheduling::in_background;
 use crate::core::internal::Wake;
-use cluster::server::Member;
-use jetstream::pacing::paced;
-use jetstream::server::{AccountFacts, Level, OpenedAccount, Outside};
-use jetstream::time::Timestamp;
+use cluster::shard::ServerShard;
+use jetstream::shard::{AccountSpec, Host, Level, OpenedAccount};
+use jetstream::util::cpu_yield::paced;
+use jetstream::util::time::Timestamp;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -23,7 +23,7 @@ use std::time::Duration;
 const STOP_CHECK: Duration = Duration::from_millis(50);
 
 /// A change that waits for those before it.
-pub(super) type AccountOrder = Box<dyn FnOnce(&Handle) + Send>;
+pub(super) type AccountCommand = Box<dyn FnOnce(&Handle) + Send>;
 
 /// Opened streams by shard, and by the position of their account in the change.
 type OpenedAccounts = BTreeMap<(usize, usize), OpenedAccount>;
@@ -31,12 +31,12 @@ type OpenedAccounts = BTreeMap<(usize, usize), OpenedAccount>;
 /// New limits of accounts, on their way to all shards.
 struct AccountChanges {
     /// Each with whether it is admitted, which the first shard to get there decides for all.
-    accounts: Vec<(AccountFacts, OnceLock<bool>)>,
+    accounts: Vec<(AccountSpec, OnceLock<bool>)>,
     opened: Mutex<OpenedAccounts>,
 }
 
 impl AccountChanges {
-    fn apply(&self, engine: &mut Member, now: Timestamp, out: &mut dyn Outside) {
+    fn apply(&self, engine: &mut ServerShard, now: Timestamp, out: &mut dyn Host) {
         for (position, (facts, verdict)) in self.accounts.iter().enumerate() {
             let is_admitted = *verdict.get_or_init(|| {
                 let Err(error) = engine.admit_account(facts) else { return true };
@@ -59,7 +59,7 @@ impl Handle {
     /// stopped meanwhile. Returns `false` if it had stopped before.
     pub fn set_accounts(
         &self,
-        accounts: Vec<AccountFacts>,
+        accounts: Vec<AccountSpec>,
         done: impl FnOnce() + Send + 'static,
     ) -> bool {
         self.order(move |handle| {
@@ -87,22 +87,22 @@ impl Handle {
 
     /// Makes a change after those before it. `false` if JetStream has stopped.
     fn order(&self, change: impl FnOnce(&Handle) + Send + 'static) -> bool {
-        self.account_orders.send(Box::new(change)).is_ok()
+        self.account_commands.send(Box::new(change)).is_ok()
     }
 
     /// The thread `jetstream-open`. It runs until JetStream stops.
     pub(super) fn change_accounts(&self) {
         loop {
-            let wake = self.account_orders.inbox().receive(&mut VecDeque::new(), None);
-            self.account_orders.take().into_iter().for_each(|change| change(self));
+            let wake = self.account_commands.inbox().receive(&mut VecDeque::new(), None);
+            self.account_commands.take().into_iter().for_each(|change| change(self));
             if wake == Wake::Closed {
-                return self.note_end();
+                return self.record_end();
             }
         }
     }
 
     /// Gives all shards the accounts, and starts their stored streams. `None` if JetStream stops.
-    fn apply_accounts(&self, accounts: Vec<AccountFacts>) -> Option<()> {
+    fn apply_accounts(&self, accounts: Vec<AccountSpec>) -> Option<()> {
         let opened = self.open_stored(&accounts)?;
         let names = opened.keys().filter_map(|(_, position)| accounts.get(*position));
         let recovering: BTreeSet<String> = names.map(|facts| facts.name.clone()).collect();
@@ -116,7 +116,7 @@ impl Handle {
             loop {
                 let name = name.clone();
                 let has_more = self.on_all_shards(move |engine, now, out| {
-                    engine.recover_account_part(&name, now, out)
+                    engine.recover_account_step(&name, now, out)
                 })?;
                 if !has_more.contains(&true) {
                     break;
@@ -128,12 +128,12 @@ impl Handle {
     }
 
     /// Opens the streams that these accounts would bring back. `None` if JetStream stops.
-    fn open_stored(&self, accounts: &[AccountFacts]) -> Option<OpenedAccounts> {
+    fn open_stored(&self, accounts: &[AccountSpec]) -> Option<OpenedAccounts> {
         let mut opened = OpenedAccounts::new();
         if self.settings.clustered.is_some() {
             return Some(opened);
         }
-        let accounts: Arc<[AccountFacts]> = accounts.into();
+        let accounts: Arc<[AccountSpec]> = accounts.into();
         let openers = self.on_all_shards(move |engine, _, _| {
             accounts.iter().map(|facts| engine.account_opener(facts)).collect::<Vec<_>>()
         })?;
@@ -152,7 +152,7 @@ impl Handle {
 
     /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream stops.
     fn unload_account(&self, name: &str) -> Option<()> {
-        let spread = self.on_shard(0, |engine, _, _| engine.spread())?;
+        let spread = self.on_shard(0, |engine, _, _| engine.parallel_for())?;
         // The first shard holds the account's subscription to the API. It goes first, so that requests stop early.
         for shard in 0..self.shards.len() {
             let mut warnings: Vec<String> = Vec::new();
@@ -160,7 +160,7 @@ impl Handle {
                 let name = name.to_owned();
                 let part = self.on_shard(shard, move |engine, now, out| {
                     warnings.iter().for_each(|warning| out.log(Level::Warn, warning));
-                    engine.remove_account_part(&name, now, out)
+                    engine.remove_account_step(&name, now, out)
                 });
                 let Some(closing) = part? else { break };
                 warnings = in_background(|| closing.run(&spread, now()));
@@ -169,11 +169,11 @@ impl Handle {
         Some(())
     }
 
-    /// Asks one shard, and waits for the answer as long as JetStream runs.
+    /// Asks one shard, and waits for the reply as long as JetStream runs.
     fn on_shard<T: Send + 'static>(
         &self,
         shard: usize,
-        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<T> {
         self.wait_for(&self.shards.get(shard)?.post(question)?)
     }
@@ -181,23 +181,23 @@ impl Handle {
     /// The same for all shards at once.
     fn on_all_shards<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Clone + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
     ) -> Option<Vec<T>> {
-        self.broadcast(question)?.iter().map(|answer| self.wait_for(answer)).collect()
+        self.broadcast(question)?.iter().map(|response| self.wait_for(response)).collect()
     }
 
-    /// Waits for a shard's answer.
-    fn wait_for<T>(&self, answer: &Receiver<T>) -> Option<T> {
+    /// Waits for a shard's reply.
+    fn wait_for<T>(&self, response: &Receiver<T>) -> Option<T> {
         loop {
-            match answer.recv_timeout(STOP_CHECK) {
+            match response.recv_timeout(STOP_CHECK) {
                 Err(RecvTimeoutError::Timeout) if self.has_workers() => {}
-                Err(_) => return answer.try_recv().ok(),
-                Ok(answer) => return Some(answer),
+                Err(_) => return response.try_recv().ok(),
+                Ok(response) => return Some(response),
             }
         }
     }
 
-    /// Whether a shard may still answer. An answer may bring files that must be closed, so none is given up earlier.
+    /// Whether a shard may still answer. A reply may bring files that must be closed, so none is given up earlier.
     fn has_workers(&self) -> bool {
         *self.running.lock() > 1
     }

@@ -1,7 +1,7 @@
 //! Messages that a shard has taken from an inbox and not yet handed to its engine.
 //!
 //! An inbox holds up to 8 MiB, which is tens of milliseconds of work, and seconds if they are requests. So a pass
-//! hands in only what fits into a slice of time, and accounts take turns: a message waits behind those of its own
+//! dispatches only what fits into a slice of time, and accounts take turns: a message waits behind those of its own
 //! account, not behind another one's flood.
 //!
 //! A *round* is what was there when it began. Batches that arrive during it are served too, but do not prolong it.
@@ -25,7 +25,7 @@ type LaneKey = Option<u32>;
 struct Lane {
     /// Each with its number in the order of arrival.
     batches: VecDeque<(u64, Box<Batch>)>,
-    /// Messages of the first batch that were handed in.
+    /// Messages of the first batch that were dispatched.
     done: usize,
 }
 
@@ -74,7 +74,7 @@ impl Backlog {
         self.arrived.is_empty() && self.lanes.is_empty()
     }
 
-    /// Whether everything that was there when the last round began is handed in.
+    /// Whether everything that was there when the last round began is dispatched.
     pub fn is_round_over(&self) -> bool {
         self.left_in_round == 0
     }
@@ -107,12 +107,12 @@ impl Backlog {
         }
     }
 
-    /// Hands in messages until the round is over or `is_over` says so; at least one. `hand_in` returns the cost of a
+    /// Dispatches messages until the round is over or `is_over` says so; at least one. `dispatch` returns the cost of a
     /// message. A finished batch goes back to the inbox, which then has room for more.
     pub fn serve(
         &mut self,
         mut is_over: impl FnMut() -> bool,
-        mut hand_in: impl FnMut(Received<'_>) -> usize,
+        mut dispatch: impl FnMut(Received<'_>) -> usize,
     ) {
         let mut cost = 0;
         while !self.is_round_over()
@@ -133,7 +133,7 @@ impl Backlog {
                     break;
                 };
                 lane.done += 1;
-                cost += hand_in(message);
+                cost += dispatch(message);
             }
             drop(messages);
             if lane.done >= batch.len() {
@@ -163,7 +163,7 @@ mod tests {
     use crate::core::delivery::Kind;
     use crate::core::internal::{Client, INBOX_HOLD_BYTES, Outgoing, Publisher};
     use crate::core::server::ServerCore;
-    use eventloop::Intake;
+    use eventloop::BatchSink;
 
     /// The accounts `a`, `b` and the system account `s`, which all subscribe with one inbox.
     struct Rig {
@@ -178,7 +178,7 @@ mod tests {
             let mut options = Options::default();
             let text = "accounts { a {}, b {}, s {} }\nsystem_account: s";
             options.load_text(&ProcessEnvironment, text).expect("valid");
-            options.set_baseline();
+            options.apply_defaults();
             let server =
                 ServerCore::new(Arc::new(options), Arc::new(Logger::new())).expect("a server");
             let inbox = Inbox::with_priority();
@@ -210,11 +210,11 @@ mod tests {
         fn pass(&mut self) -> String {
             let mut subjects = Vec::new();
             self.backlog.refill();
-            let hand_in = |message: Received<'_>| {
+            let dispatch = |message: Received<'_>| {
                 subjects.push(String::from_utf8_lossy(message.subject).into_owned());
                 COST_BETWEEN_CHECKS / 2
             };
-            self.backlog.serve(|| true, hand_in);
+            self.backlog.serve(|| true, dispatch);
             subjects.join(" ")
         }
 

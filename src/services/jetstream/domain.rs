@@ -1,4 +1,4 @@
-//! The subjects of a domain (spec 07a §A1.6, spec 10b §9): mappings to those of the API, in every account.
+//! The subjects of a domain: mappings to those of the API, in every account.
 
 use crate::core::account::DOMAIN_SUBJECTS;
 

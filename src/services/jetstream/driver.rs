@@ -15,7 +15,7 @@ use bytes::Bytes;
 use jetstream::api::subjects::is_direct;
 use jetstream::config::StreamConfig;
 use jetstream::rate_limit::RateLimit;
-use jetstream::server::{ClientId, Delivery, Level, Outgoing, Outside, Target};
+use jetstream::shard::{ClientId, Delivery, Host, Level, Outgoing, Target};
 use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -31,7 +31,7 @@ type Interests = SmallVec<[Interest; 2]>;
 const KIND_BITS: u32 = 4;
 
 /// Subscriptions that are ended at a time.
-const ENDED_AT_ONCE: usize = 500;
+const MAX_ENDED_PER_TURN: usize = 500;
 
 /// What the engine has asked for so far.
 pub(super) struct Subscriptions {
@@ -186,7 +186,7 @@ impl Subscriptions {
 
     /// Ends subscriptions that are not wanted any more, a bounded part of them. Whether there are more.
     pub fn end_some(&mut self) -> bool {
-        let rest = self.ending.len().saturating_sub(ENDED_AT_ONCE);
+        let rest = self.ending.len().saturating_sub(MAX_ENDED_PER_TURN);
         self.ending.drain(rest..).for_each(Interest::end);
         if rest == 0 {
             self.ending = Vec::new();
@@ -233,7 +233,7 @@ fn has_interest(account: &Account, subject: &[u8]) -> bool {
         || !matches.queues().is_empty()
 }
 
-impl Outside for Driver<'_> {
+impl Host for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
         // No clone of the server here: all shards would write its reference count for every message.
         let Some(client) = self.subscriptions.client(self.publisher.server(), account, from) else {
@@ -359,7 +359,7 @@ impl Outside for Driver<'_> {
                 self.subscriptions.clients.remove(&(interest.account().name.clone(), ClientId(id)));
                 self.subscriptions.last_sender = None;
             }
-            if gone.len() > ENDED_AT_ONCE {
+            if gone.len() > MAX_ENDED_PER_TURN {
                 self.subscriptions.ending.extend(gone);
             } else {
                 gone.into_iter().for_each(Interest::end);
@@ -422,7 +422,7 @@ impl Outside for Driver<'_> {
         self.turn_ends.is_some_and(|end| Instant::now() >= end)
     }
 
-    fn warn_seldom(&mut self, text: &str) {
+    fn warn_rate_limited(&mut self, text: &str) {
         if self.publisher.server().log.allow(text, Instant::now()) {
             self.log(Level::Warn, text);
         }

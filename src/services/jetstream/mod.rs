@@ -1,15 +1,14 @@
-//! JetStream of this server: from its configuration to its threads (spec 07a §A1).
+//! JetStream of this server: from its configuration to its threads.
 //!
-//! The streams are spread over shards, each an engine ([`jetstream::server::JetStream`]) with an inbox and a
+//! The streams are spread over shards, each an engine ([`jetstream::shard::Shard`]) with an inbox and a
 //! worker. What a shard's streams and consumers subscribe to arrives in its inbox; the worker hands all of it to
 //! the engine, commits once, and sends what the engine says: one sync a stream for everything that was queued.
-//! Other threads ask the workers by [`Handle::ask`] and [`Handle::ask_all`], and read counters that these keep.
+//! Other threads ask the workers by [`Handle::ask`] and [`Handle::call_all`], and read counters that these keep.
 
 mod accounts;
 mod backlog;
 mod domain;
 mod driver;
-mod measured;
 pub mod recovery;
 mod relocation;
 mod requester;
@@ -18,6 +17,7 @@ mod settings;
 mod steps;
 mod store_lock;
 pub mod survey;
+mod timed_disk;
 mod worker;
 
 pub(crate) use settings::facts;
@@ -28,12 +28,12 @@ use crate::base::config::options::jetstream::JetStreamOptions;
 use crate::base::histogram::{Histogram, Snapshot};
 use crate::base::nkey::{self, KeyType};
 use crate::connections::server::HubEvent;
-use crate::core::internal::{Inbox, Mail};
+use crate::core::internal::{CommandQueue, Inbox};
 use crate::services::server::ServerServices;
-use cluster::server::{Member, MetaReport, Order};
-use jetstream::server::usage::ServerUsage;
-use jetstream::server::{AccountsInUse, Outside, Settings};
-use jetstream::time::Timestamp;
+use cluster::shard::{MetaReport, ServerShard, ShardCommand};
+use jetstream::shard::accounts::usage::ServerUsage;
+use jetstream::shard::{AccountsInUse, Host, Settings};
+use jetstream::util::time::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -43,13 +43,13 @@ use steps::StepTimer;
 use store_lock::StoreLock;
 
 /// How long monitoring waits for the worker.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why an account does not get it.
 pub const NOT_FOR_SYSTEM: &str = "Not allowed to enable JetStream on the system account";
 
 /// What the worker is asked to do with the engine.
-type Question = Box<dyn FnOnce(&mut Member, Timestamp, &mut dyn Outside) + Send>;
+type ShardCall = Box<dyn FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) + Send>;
 
 /// JetStream as other threads see it.
 pub struct Handle {
@@ -60,7 +60,7 @@ pub struct Handle {
     /// Held while an order goes to all shards, so that all get such orders in the same sequence.
     broadcasting: Mutex<()>,
     /// Changes of accounts, for the thread `jetstream-open`.
-    account_orders: Mail<accounts::AccountOrder>,
+    account_commands: CommandQueue<accounts::AccountCommand>,
     /// The accounts in use as of the last pass of each shard.
     accounts: Mutex<Accounts>,
     /// The meta group of a cluster, as of a recent pass.
@@ -78,9 +78,9 @@ pub struct Handle {
 /// One shard as other threads see it. Its worker writes here in every pass, so no cache line is shared.
 #[repr(align(128))]
 struct ShardHandle {
-    questions: Mail<Question>,
+    questions: CommandQueue<ShardCall>,
     /// From the other shards of a clustered server.
-    orders: Mail<Order>,
+    commands: CommandQueue<ShardCommand>,
     /// As of its last pass.
     counts: Counts,
     steps: StepTimer,
@@ -95,7 +95,7 @@ struct Accounts {
 /// Numbers that monitoring shows.
 #[derive(Default)]
 pub struct Counts {
-    /// Answers of the API.
+    /// Replies of the API.
     pub api_total: AtomicU64,
     /// Those that were errors.
     pub api_errors: AtomicU64,
@@ -110,8 +110,8 @@ impl Handle {
         lock: Option<StoreLock>,
     ) -> Handle {
         let shard = |inbox: &Arc<Inbox>| ShardHandle {
-            questions: Mail::new(inbox.clone()),
-            orders: Mail::new(inbox.clone()),
+            questions: CommandQueue::new(inbox.clone()),
+            commands: CommandQueue::new(inbox.clone()),
             counts: Counts::default(),
             steps: StepTimer::default(),
         };
@@ -121,7 +121,7 @@ impl Handle {
             usage,
             shards: inboxes.iter().map(shard).collect(),
             broadcasting: Mutex::new(()),
-            account_orders: Mail::new(Inbox::new()),
+            account_commands: CommandQueue::new(Inbox::new()),
             accounts: Mutex::new(Accounts { by_shard, merged: Arc::default() }),
             meta: Mutex::new(None),
             failed: Mutex::new(None),
@@ -162,7 +162,7 @@ impl Handle {
             .fold(LongestStep::default(), LongestStep::max)
     }
 
-    /// Answers of the API, and how many of them were errors.
+    /// Replies of the API, and how many of them were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         self.shards.iter().fold((0, 0), |(total, errors), ShardHandle { counts, .. }| {
@@ -206,32 +206,32 @@ impl Handle {
     }
 
     /// Asks the first shard, which like all knows the accounts, and in a cluster runs the meta group. See
-    /// [`Handle::ask_shard`].
+    /// [`Handle::call_shard`].
     pub fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<T> {
-        self.ask_shard(0, question)
+        self.call_shard(0, question)
     }
 
     /// Has a shard's worker look at its engine between two passes. `None` if it does not come to it in
     /// time, or has ended.
-    pub fn ask_shard<T: Send + 'static>(
+    pub fn call_shard<T: Send + 'static>(
         &self,
         shard: usize,
-        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<T> {
-        self.shards.get(shard)?.post(question)?.recv_timeout(ANSWER_TIMEOUT).ok()
+        self.shards.get(shard)?.post(question)?.recv_timeout(REPLY_TIMEOUT).ok()
     }
 
-    /// Asks all shards at once. The answers by shard; `None` unless all answer in time.
-    pub fn ask_all<T: Send + 'static>(
+    /// Asks all shards at once. The replies by shard; `None` unless all answer in time.
+    pub fn call_all<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Clone + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
     ) -> Option<Vec<T>> {
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let wait = |answer: Receiver<T>| {
-            answer.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        let wait = |response: Receiver<T>| {
+            response.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
         };
         self.broadcast(question)?.into_iter().map(wait).collect()
     }
@@ -239,7 +239,7 @@ impl Handle {
     /// Leaves a question for every shard. `None` if one has ended.
     fn broadcast<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Clone + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
     ) -> Option<Vec<Receiver<T>>> {
         let _in_sequence = self.broadcasting.lock();
         self.shards.iter().map(|shard| shard.post(question.clone())).collect()
@@ -247,9 +247,9 @@ impl Handle {
 
     /// In a cluster, hands over everything that this server leads. Returns when the successors have been told.
     pub fn hand_over_leadership(&self) {
-        let next_part = || self.ask_all(|member, now, out| member.enter_lame_duck(now, out));
+        let next_step = || self.call_all(|member, now, out| member.enter_lame_duck(now, out));
         while self.settings.clustered.is_some()
-            && next_part().is_some_and(|has_more| has_more.contains(&true))
+            && next_step().is_some_and(|has_more| has_more.contains(&true))
         {}
     }
 
@@ -272,7 +272,7 @@ impl Handle {
     pub fn stop(&self) {
         self.disabled.store(true, Ordering::Relaxed);
         self.shards.iter().for_each(|shard| shard.questions.inbox().close());
-        self.account_orders.inbox().close();
+        self.account_commands.inbox().close();
         let mut running = self.running.lock();
         while *running > 0 {
             self.end.wait(&mut running);
@@ -280,7 +280,7 @@ impl Handle {
     }
 
     /// The workers of a shard have ended, or the thread `jetstream-open`.
-    fn note_end(&self) {
+    fn record_end(&self) {
         let mut running = self.running.lock();
         *running -= 1;
         if *running == 0 {
@@ -297,17 +297,17 @@ impl Handle {
 }
 
 impl ShardHandle {
-    /// Leaves a question for the worker. Returns where the answer will come; `None` if the worker has ended.
+    /// Leaves a question for the worker. Returns where the reply will come; `None` if the worker has ended.
     fn post<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Member, Timestamp, &mut dyn Outside) -> T + Send + 'static,
+        question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<Receiver<T>> {
-        let (answer, answered) = sync_channel(1);
-        let question: Question = Box::new(move |engine, now, out| {
-            // Whoever asked may have given up, or wants no answer.
-            let _ = answer.send(question(engine, now, out));
+        let (response, replied) = sync_channel(1);
+        let question: ShardCall = Box::new(move |engine, now, out| {
+            // Whoever asked may have given up, or wants no reply.
+            let _ = response.send(question(engine, now, out));
         });
-        self.questions.send(question).ok().map(|()| answered)
+        self.questions.send(question).ok().map(|()| replied)
     }
 }
 
@@ -347,7 +347,7 @@ pub fn follow_accounts(server: &ServerServices) {
         // Whoever waited may have given up.
         let _ = done.send(());
     }) {
-        let _ = is_done.recv_timeout(ANSWER_TIMEOUT);
+        let _ = is_done.recv_timeout(REPLY_TIMEOUT);
     }
 }
 

@@ -1,5 +1,4 @@
-//! Stores of servers before 2.2.3, which had the accounts beside the `jetstream` directory
-//! (spec 06 §1, spec 07a §A1.1).
+//! Stores of servers before 2.2.3, which had the accounts beside the `jetstream` directory.
 
 use super::StartError;
 use crate::base::nkey::{KeyType, is_public};

@@ -1,8 +1,8 @@
-//! Who sent a request, as advisories tell it (spec 07c §C8).
+//! Who sent a request, as advisories tell it.
 
 use crate::core::internal::Received;
 use crate::core::peers::ClientInfo;
-use jetstream::server::Requester;
+use jetstream::shard::Requester;
 use serde_json::{Value, json};
 
 /// The sender of a message that was received.

@@ -8,7 +8,7 @@ use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::internal::{Client, Inbox, Router};
 use crate::core::server::ServerCore;
-use jetstream::server::shard_of_request;
+use jetstream::shard::shard_of_request;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(super) struct ApiRouter {
     /// By shard; at least one.
     inboxes: Vec<Arc<Inbox>>,
     is_clustered: bool,
-    /// The id that the API has in each account, on all shards. So the API never takes an answer of its own for a
+    /// The id that the API has in each account, on all shards. So the API never takes a reply of its own for a
     /// request, whatever reply subject a client has chosen.
     client_ids: Mutex<HashMap<String, u64>>,
 }

@@ -1,4 +1,4 @@
-//! The settings of JetStream, from the options and the machine (spec 07a §A1.1, §A1.2).
+//! The settings of JetStream, from the options and the machine.
 
 use crate::base::config::options::Options;
 use crate::base::config::options::jetstream::{JetStreamOptions, MAX_SHARDS, StoreCipher};
@@ -7,11 +7,12 @@ use crate::base::process::version::VERSION;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::server::ServerCore;
 use cluster::meta::placement::Rules;
-use cluster::server::{MetaCompaction, Settings as ClusterSettings};
+use cluster::shard::{MetaCompaction, Settings as ClusterSettings};
 use jetstream::api::responses::AccountLimits;
-use jetstream::consumers::AckFormat;
-use jetstream::filestore::encryption::Cipher;
-use jetstream::server::{AccountFacts, Commit, Keys, Settings, Tiers, usage};
+use jetstream::consumer::AckFormat;
+use jetstream::shard::accounts::usage;
+use jetstream::shard::{AccountSpec, Commit, Keys, Settings, Tiers};
+use jetstream::store::file::encryption::Cipher;
 use jetstream::stream::context::BatchLimits;
 use nix::unistd::{AccessFlags, access};
 use std::fmt;
@@ -98,7 +99,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
     })
 }
 
-/// Whether streams are those of several servers (spec 08b §2).
+/// Whether streams are those of several servers.
 fn is_clustered(options: &Options) -> bool {
     options.is_clustered() || options.may_extend_domain()
 }
@@ -341,10 +342,10 @@ pub(super) fn stored_bytes(dir: &Path) -> i64 {
 }
 
 /// What JetStream has to know of an account.
-pub(crate) fn facts(account: &Account, limits: Option<Tiers>, is_system: bool) -> AccountFacts {
+pub(crate) fn facts(account: &Account, limits: Option<Tiers>, is_system: bool) -> AccountSpec {
     let asks_elsewhere = !is_system && account.imports_service(b"$JS.API.INFO");
     let owns_cluster_traffic = account.trust().is_some_and(|trust| trust.owns_cluster_traffic);
-    AccountFacts {
+    AccountSpec {
         name: account.name.clone(),
         limits,
         is_system,
@@ -354,13 +355,13 @@ pub(crate) fn facts(account: &Account, limits: Option<Tiers>, is_system: bool) -
 }
 
 /// The accounts that may use JetStream, and those that may not: the system's is among these.
-pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountFacts> {
+pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpec> {
     let system = server.system_account_name();
     // Mappings alone make the global account no configured one.
     let is_configured = |name: &str| name != system && name != GLOBAL_ACCOUNT;
     let configured: Vec<_> = options.accounts.iter().filter(|a| is_configured(&a.name)).collect();
     let everybody = |limits| Tiers::from([(usage::UNTIERED.to_owned(), limits)]);
-    let mut all: Vec<AccountFacts> = Vec::new();
+    let mut all: Vec<AccountSpec> = Vec::new();
     let with_operators = server.authenticator().operators().is_some();
     for account in server.accounts() {
         let is_system = account.name == system;

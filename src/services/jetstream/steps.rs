@@ -52,15 +52,15 @@ impl StepTimer {
 
     /// Must be called on the thread that called `start`.
     pub fn stop(&self, start: StepStart) {
-        let note = |longest: &AtomicU64, took: Duration| {
+        let record = |longest: &AtomicU64, took: Duration| {
             longest
                 .fetch_max(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
         };
-        note(&self.wall, start.wall.elapsed());
+        record(&self.wall, start.wall.elapsed());
         if let Some(before) = start.processor
             && let Some(now) = processor_time()
         {
-            note(&self.processor, now.saturating_sub(before));
+            record(&self.processor, now.saturating_sub(before));
         }
     }
 

@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Open files of other processes that are looked at, at most: some tenths of a second.
-const MOST_FILES: usize = 100_000;
+const MAX_FILES: usize = 100_000;
 
 /// Keeps other servers off a store directory.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ fn holder(dir: &Path) -> Option<u32> {
 /// Another process that has a message block below that directory open for writing.
 fn writer(dir: &Path) -> Option<u32> {
     let dir = fs::canonicalize(dir).ok()?;
-    let mut left = MOST_FILES;
+    let mut left = MAX_FILES;
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let id = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
         let Some(id) = id.filter(|id| *id != std::process::id()) else { continue };

@@ -20,13 +20,13 @@
 
 use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
 use super::driver::{Driver, Subscriptions};
-use super::measured::MeasuredDisk;
 use super::requester::Sender;
 use super::routing::ApiRouter;
 use super::settings::{self, StartError, accounts, encryption_name};
 use super::steps::{StepStart, StepTimer};
 use super::store_lock::StoreLock;
-use super::{Counts, Handle, Question};
+use super::timed_disk::TimedDisk;
+use super::{Counts, Handle, ShardCall};
 use crate::base::histogram::FIRST_NANOS;
 use crate::base::histogram::Histogram;
 use crate::base::process::banner;
@@ -36,15 +36,15 @@ use crate::core::internal::{Client, Inbox, Publisher, Received, spawn_owner};
 use crate::core::message_trace::{self, Tracer};
 use crate::services::server::ServerServices;
 use cluster::raft::types::PeerId;
-use cluster::server::{Member, Shared, Work};
+use cluster::shard::{ServerShard, Shared, Work};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
-use jetstream::api_level::API_LEVEL;
-use jetstream::clock::WallClock;
+use jetstream::api::level::API_LEVEL;
 use jetstream::disk::SharedDisk;
-use jetstream::pacing::paced;
-use jetstream::server::{Commit, Incoming, JetStream, Secrets, Settings, Target, Trace};
+use jetstream::shard::{Commit, Incoming, Secrets, Settings, Shard, Target, Trace};
 use jetstream::store::RandomSource;
-use jetstream::time::Timestamp;
+use jetstream::util::clock::WallClock;
+use jetstream::util::cpu_yield::paced;
+use jetstream::util::time::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -96,7 +96,7 @@ impl Clock {
     }
 
     /// The time for the engine, which hears of it first if the clock was set.
-    fn tell(&mut self, engine: &mut Member) -> Timestamp {
+    fn notify(&mut self, engine: &mut ServerShard) -> Timestamp {
         let now = now();
         if let Some(step) = self.wall.look(now, self.started.elapsed()) {
             engine.clock_stepped(step);
@@ -147,7 +147,7 @@ struct WorkerPool {
 
 /// The engine with what it is driven by.
 struct Worker {
-    engine: Member,
+    engine: ServerShard,
     clock: Clock,
     subscriptions: Subscriptions,
     publisher: Publisher,
@@ -158,7 +158,7 @@ struct Worker {
     priority: Backlog,
     backlog: Backlog,
     /// Questions that came with the backlog's round, and are answered after it.
-    questions: Vec<Question>,
+    questions: Vec<ShardCall>,
     /// The inbox was not read because the engine was congested.
     is_deferring: bool,
     slow: Vec<(Arc<Egress>, Instant)>,
@@ -177,7 +177,7 @@ struct Worker {
     meta_published: Option<(Instant, MetaFingerprint)>,
 }
 
-/// See [`Member::meta_fingerprint`].
+/// See [`ServerShard::meta_fingerprint`].
 type MetaFingerprint = (Option<PeerId>, bool, usize);
 
 /// How often the report of the meta group is renewed while its leader and the number of groups stay the same.
@@ -196,12 +196,12 @@ pub(super) fn start(
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.random_below(u64::MAX);
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
-    let disk: SharedDisk = Arc::new(MeasuredDisk::new(&syncs));
+    let disk: SharedDisk = Arc::new(TimedDisk::new(&syncs));
     jetstream::disk::sync_store_dir(disk.as_ref(), &settings.store_dir)
         .map_err(|error| StartError(format!("could not sync storage directory - {error}")))?;
     let clustered = settings.clustered.is_some();
     let engines =
-        JetStream::shards(settings::shards(&server.options()), &settings, &disk, &secrets, seed);
+        Shard::shards(settings::shards(&server.options()), &settings, &disk, &secrets, seed);
     let router = ApiRouter::new(engines.len(), clustered);
     let inboxes = router.inboxes();
     let (Some(first), Some(first_inbox)) = (engines.first(), inboxes.first()) else {
@@ -211,12 +211,12 @@ pub(super) fn start(
     let system = server.system_account();
     let system = system.map(|account| Client::new(server, Kind::System, account, first_inbox));
     let idle = Arc::new(AtomicUsize::new(THREADS - 1));
-    let worker = |(mut engine, inbox): (JetStream, &Arc<Inbox>)| {
+    let worker = |(mut engine, inbox): (Shard, &Arc<Inbox>)| {
         let idle = idle.clone();
-        engine.set_spread(Arc::new(move |count, call| spread(&idle, count, call)));
+        engine.set_parallel_for(Arc::new(move |count, call| spread(&idle, count, call)));
         Worker {
             shard: engine.shard().index,
-            engine: Member::alone(engine),
+            engine: ServerShard::alone(engine),
             clock: Clock::start(),
             subscriptions: Subscriptions::new(server, &router, inbox, system.clone(), clustered),
             publisher: Publisher::new(server.core().clone()),
@@ -241,8 +241,8 @@ pub(super) fn start(
         let pool = Arc::new(WorkerPool { worker: Mutex::new(worker), inbox: inbox.clone() });
         pool.start().map_err(|error| StartError(error.to_string()))?;
     }
-    let (opener, orders) = (handle.clone(), handle.account_orders.inbox().clone());
-    spawn_owner(server.core(), "jetstream-open", orders, move || opener.change_accounts())
+    let (opener, commands) = (handle.clone(), handle.account_commands.inbox().clone());
+    spawn_owner(server.core(), "jetstream-open", commands, move || opener.change_accounts())
         .map_err(|error| StartError(error.to_string()))?;
     server.log.noticef(format_args!(
         "Took {} to start JetStream",
@@ -399,16 +399,19 @@ impl WorkerPool {
                 engine.stop(time, out);
             });
             worker.publisher.hand_over();
-            worker.handle.note_end();
+            worker.handle.record_end();
         }
     }
 }
 
 impl Worker {
     /// Calls the engine.
-    fn drive<T>(&mut self, call: impl FnOnce(&mut Member, Timestamp, &mut Driver<'_>) -> T) -> T {
+    fn drive<T>(
+        &mut self,
+        call: impl FnOnce(&mut ServerShard, Timestamp, &mut Driver<'_>) -> T,
+    ) -> T {
         let Worker { engine, clock, subscriptions, publisher, .. } = self;
-        let time = clock.tell(engine);
+        let time = clock.notify(engine);
         let result = call(engine, time, &mut Driver::new(subscriptions, publisher));
         engine.debug_check();
         result
@@ -427,7 +430,7 @@ impl Worker {
     }
 
     fn next_job(&mut self) -> Option<Work> {
-        let time = self.clock.tell(&mut self.engine);
+        let time = self.clock.notify(&mut self.engine);
         self.engine.next_job(time)
     }
 
@@ -437,10 +440,10 @@ impl Worker {
         self.engine.has_jobs() && self.in_jobs + 1 < THREADS
     }
 
-    /// Hands in a bounded part of what has come, and carries out a bounded part of what follows. Returns whether
+    /// Dispatches a bounded part of what has come, and carries out a bounded part of what follows. Returns whether
     /// there is more to do that need not wait for anything. The shard is held since `locked`.
     fn pass(&mut self, inbox: &Arc<Inbox>, locked: StepStart) -> bool {
-        let time = self.hand_in(inbox);
+        let time = self.dispatch(inbox);
         inbox.take_changed(&mut self.changed);
         let Worker { engine, subscriptions, publisher, changed, .. } = self;
         let mut out = Driver::new(subscriptions, publisher);
@@ -454,7 +457,7 @@ impl Worker {
         out.turn_ends = Some(Instant::now() + SLICE / 4);
         engine.start_commit(time, &mut out);
         // Before the hand-over, which may forward requests that count on these orders.
-        self.send_orders();
+        self.send_commands();
         if self.may_deliver() {
             let Worker { engine, subscriptions, publisher, .. } = self;
             let turn_ends = Some(Instant::now() + SLICE);
@@ -477,9 +480,9 @@ impl Worker {
         self.publish_counts();
         self.publisher.hand_over();
         self.send_shard_messages();
-        self.send_orders();
+        self.send_commands();
         // Taking the inbox has consumed the wake-up for a question that came just before.
-        let is_asked = !self.handle.shards[self.shard].questions.is_empty();
+        let is_requested = !self.handle.shards[self.shard].questions.is_empty();
         let ends = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
         let is_due = self.engine.next_deadline().is_some_and(|deadline| deadline <= time);
@@ -489,7 +492,13 @@ impl Worker {
             || inbox.priority().pending_bytes() > 0
             || (self.is_deferring && !self.engine.is_congested());
         self.steps().stop(locked);
-        if is_asked || ends || delivers || is_due || has_messages || self.engine.has_uncommitted() {
+        if is_requested
+            || ends
+            || delivers
+            || is_due
+            || has_messages
+            || self.engine.has_uncommitted()
+        {
             return true;
         }
         self.set_clock(inbox);
@@ -498,10 +507,10 @@ impl Worker {
 
     /// Hands messages to the engine: a slice of the traffic between servers, then a slice of the rest. Returns the
     /// engine's time.
-    fn hand_in(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
+    fn dispatch(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
         let is_new = self.backlog.is_round_over();
         if is_new {
-            // Before the inbox: an answer then counts every message that was handed over before the question was asked.
+            // Before the inbox: a reply then counts every message that was handed over before the question was asked.
             self.questions = self.handle.shards[self.shard].questions.take();
         }
         self.is_deferring = self.engine.is_congested();
@@ -514,7 +523,7 @@ impl Worker {
         if self.priority.is_empty() && inbox.priority().pending_bytes() > 0 {
             self.priority.refill();
         }
-        let time = self.clock.tell(&mut self.engine);
+        let time = self.clock.notify(&mut self.engine);
         let Worker {
             engine,
             subscriptions,
@@ -532,7 +541,7 @@ impl Worker {
         let mut out = Driver::new(subscriptions, publisher);
         // Taken after the messages and carried out before them: an interest stream must know of a new consumer
         // before it gets that consumer's first message.
-        for order in handle.shards[*shard].orders.take() {
+        for order in handle.shards[*shard].commands.take() {
             engine.carry_out(order, time, &mut out);
         }
         for messages in
@@ -540,8 +549,8 @@ impl Worker {
         {
             let end = Instant::now() + SLICE;
             out.turn_ends = Some(end);
-            let hand_in = |message: Received<'_>| receive(engine, message, traces, time, &mut out);
-            messages.serve(|| Instant::now() >= end, hand_in);
+            let dispatch = |message: Received<'_>| receive(engine, message, traces, time, &mut out);
+            messages.serve(|| Instant::now() >= end, dispatch);
         }
         if backlog.is_round_over() {
             engine.set_backlog(None);
@@ -552,17 +561,17 @@ impl Worker {
     /// Delivers what the engine has for other shards.
     fn send_shard_messages(&mut self) {
         for (to, message) in self.engine.take_shard_messages() {
-            let question: Question =
+            let question: ShardCall =
                 Box::new(move |engine, now, out| engine.shard_message(message, now, out));
             // A shard that has ended needs no message: the server is stopping.
             let _ = self.handle.shards[to].questions.send(question);
         }
     }
 
-    fn send_orders(&mut self) {
-        for (to, order) in self.engine.take_orders() {
+    fn send_commands(&mut self) {
+        for (to, order) in self.engine.take_commands() {
             // A shard that has ended needs no order: the server is stopping.
-            let _ = self.handle.shards[to].orders.send(order);
+            let _ = self.handle.shards[to].commands.send(order);
         }
     }
 
@@ -594,7 +603,7 @@ impl Worker {
         };
         if !self.meta_published.is_some_and(is_fresh) {
             self.meta_published = Some((Instant::now(), fingerprint));
-            let time = self.clock.tell(&mut self.engine);
+            let time = self.clock.notify(&mut self.engine);
             *self.handle.meta.lock() = self.engine.meta_report(time);
         }
     }
@@ -621,7 +630,7 @@ impl Worker {
 
 /// Hands one message to the engine. Returns its cost for [`Backlog::serve`].
 fn receive(
-    engine: &mut Member,
+    engine: &mut ServerShard,
     message: Received<'_>,
     traces: &mpsc::Sender<Box<Tracer>>,
     time: Timestamp,
@@ -642,7 +651,7 @@ fn receive(
         let (storage, traces) = (storage.clone(), traces.clone());
         let trace = Trace::new(storage.only(), move |stream, traced| {
             // A shard that has ended sends no traces: the server is stopping.
-            let _ = storage.tell(stream, traced).map(|tracer| traces.send(tracer));
+            let _ = storage.notify(stream, traced).map(|tracer| traces.send(tracer));
         });
         engine.received_traced(target, incoming, trace, time, out);
     } else {

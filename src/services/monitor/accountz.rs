@@ -1,11 +1,11 @@
-//! `/accountz` (spec 04 §3.7): the accounts, and all about one of them.
+//! `/accountz`: the accounts, and all about one of them.
 
 use super::jetstream::running;
 use crate::base::config::options::account::ResponseType;
 use crate::base::format::{Time, is_default};
 use crate::base::jwt::{AccountClaims, Issue, Level, decode_account};
+use crate::core::account::import_export::ExportAuth;
 use crate::core::account::responses::Response;
-use crate::core::account::shares::Terms;
 use crate::core::account::{Account, Definition, ServiceExport, ServiceImport};
 use crate::core::peers::token::ShownToken;
 use crate::core::subscription::Destination as To;
@@ -122,7 +122,7 @@ struct Export {
 }
 
 impl Export {
-    fn new(subject: &str, kind: &'static str, terms: &Terms) -> Export {
+    fn new(subject: &str, kind: &'static str, terms: &ExportAuth) -> Export {
         Export {
             subject: subject.to_owned(),
             kind,
@@ -258,7 +258,7 @@ fn imports(account: &Account) -> Vec<Import> {
     all
 }
 
-/// The answers that the account owes to others.
+/// The replies that the account owes to others.
 fn responses(account: &Account) -> BTreeMap<String, Import> {
     let Some(responses) = account.existing_responses() else { return BTreeMap::new() };
     let shown = responses.shown().into_iter();
@@ -330,7 +330,7 @@ pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
         if server.is_system_account(account) {
             exports.push(Export {
                 response_type: "Singleton",
-                ..Export::new(API, "service", &Terms::default())
+                ..Export::new(API, "service", &ExportAuth::default())
             });
         } else {
             let api = Import::of_service(API.to_owned(), &system.name, API.to_owned());

@@ -1,4 +1,4 @@
-//! `/accstatz` (spec 04 §3.8): traffic of the accounts.
+//! `/accstatz`: traffic of the accounts.
 
 use crate::base::format::Time;
 use crate::core::account::Account;

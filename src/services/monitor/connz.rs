@@ -1,4 +1,4 @@
-//! `/connz` (spec 04 §3.2): the open connections and the last closed ones.
+//! `/connz`: the open connections and the last closed ones.
 //!
 //! A snapshot collects the connections (a pointer each), sorts them by one number, and builds
 //! entries for the page asked for only. Ties are in the order of connection ids.
@@ -7,7 +7,7 @@ use super::subsz::SubDetail;
 use super::{parameters, parameters::Subscriptions};
 use crate::base::config::text::SignedDuration;
 use crate::base::format::{Time, is_default, since, uptime};
-use crate::base::query::Query;
+use crate::base::http::query::Query;
 use crate::base::tls::PeerCertificate;
 use crate::core::account::GLOBAL_ACCOUNT;
 use crate::core::account::rate_limits::RateLimitInfo;

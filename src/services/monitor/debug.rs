@@ -1,4 +1,4 @@
-//! `/stacksz` and `/debug/vars` (spec 04 §3.13): a look at the process.
+//! `/stacksz` and `/debug/vars`: a look at the process.
 
 use crate::base::config::cli::redact_arguments;
 use crate::base::json;

@@ -1,8 +1,8 @@
-//! Which request gets which document (spec 04 §2).
+//! Which request gets which document.
 
 use super::connz::{ConnzOptions, connz};
 use super::healthz::{HealthzOptions, healthz};
-use super::jsz::{Asked, JszOptions, jsz};
+use super::jsz::{JszOptions, RequestedDetails, jsz};
 use super::request::{Request, Resolution, normalize_base_path};
 use super::response::{Response, Status};
 use super::subsz::{SubszOptions, subsz};
@@ -10,14 +10,14 @@ use super::{
     Counted, accountz, accstatz, debug, links, metrics, parameters, queues, raftz, root, statusz,
     varz,
 };
+use crate::base::http::query::Query;
 use crate::base::json;
-use crate::base::query::Query;
 use crate::services::server::ServerServices;
-use parser::quote::quoted;
+use parser::compat::quote::quoted;
 use serde::Serialize;
 
 /// Answers a request.
-pub fn answer(server: &ServerServices, request: &Request) -> Response {
+pub fn respond(server: &ServerServices, request: &Request) -> Response {
     let base_path = normalize_base_path(&server.options().http_base_path);
     let endpoint = match request.resolve(&base_path) {
         Resolution::Endpoint(endpoint) => endpoint,
@@ -27,7 +27,7 @@ pub fn answer(server: &ServerServices, request: &Request) -> Response {
     result.unwrap_or_else(|text| Response::error(Status::BadRequest, &text))
 }
 
-/// The answer of an endpoint, or the text of a 400.
+/// The reply of an endpoint, or the text of a 400.
 fn document(
     server: &ServerServices,
     endpoint: &str,
@@ -134,7 +134,7 @@ fn jsz_options(query: &Query) -> Result<JszOptions, String> {
     let leader_only = parameters::bool(query, "leader-only")?;
     let raft = parameters::bool(query, "raft")?;
     let stream_leader_only = parameters::bool(query, "stream-leader-only")?;
-    let asked = Asked {
+    let requested = RequestedDetails {
         account,
         accounts,
         streams,
@@ -146,7 +146,7 @@ fn jsz_options(query: &Query) -> Result<JszOptions, String> {
         offset,
         limit,
     };
-    Ok(JszOptions { leader_only, wanted: asked.into() })
+    Ok(JszOptions { leader_only, wanted: requested.into() })
 }
 
 fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {

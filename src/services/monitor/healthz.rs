@@ -1,17 +1,17 @@
-//! `/healthz` (spec 04 §3.10).
+//! `/healthz`.
 
 use super::jetstream::running;
 use super::response::Status;
 use crate::services::jetstream::{Handle, stored_accounts};
 use crate::services::server::ServerServices;
-use cluster::server::{HealthCheck, Member};
+use cluster::shard::{HealthCheck, ServerShard};
 use jetstream::disk::RealDisk;
-use jetstream::server::{StoredStreams, Unhealthy};
+use jetstream::shard::{StoredStreams, Unhealthy};
 use serde::Serialize;
 use std::sync::Arc;
 
 /// The error when the engine is too busy for a check.
-const NO_ANSWER: &str = "JetStream does not answer";
+const NO_RESPONSE: &str = "JetStream does not answer";
 
 /// What is asked of `/healthz`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -195,7 +195,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     let is_clustered = handle.settings().clustered.is_some();
     if is_clustered {
         let problem = handle.ask(|member, now, _| member.meta_problem(now));
-        if let Some(problem) = problem.unwrap_or_else(|| Some(NO_ANSWER.to_owned())) {
+        if let Some(problem) = problem.unwrap_or_else(|| Some(NO_RESPONSE.to_owned())) {
             return Err(unavailable(whole(&problem)));
         }
     }
@@ -223,20 +223,20 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     } else {
         StoredStreams::default()
     });
-    let part = move |member: &Member, mut check: HealthCheck, now| {
+    let part = move |member: &ServerShard, mut check: HealthCheck, now| {
         member.check_assets([&account, &stream, &consumer], &stored, &mut check, now);
         check
     };
     let first = part.clone();
-    let checks = handle.ask_all(move |member, now, _| first(member, HealthCheck::default(), now));
-    let no_answer = || unavailable(whole(NO_ANSWER));
+    let checks = handle.call_all(move |member, now, _| first(member, HealthCheck::default(), now));
+    let no_response = || unavailable(whole(NO_RESPONSE));
     let mut wrong = Vec::new();
-    for (shard, mut check) in checks.ok_or_else(no_answer)?.into_iter().enumerate() {
+    for (shard, mut check) in checks.ok_or_else(no_response)?.into_iter().enumerate() {
         while !check.is_done {
             let next = part.clone();
             check = handle
-                .ask_shard(shard, move |member, now, _| next(member, check, now))
-                .ok_or_else(no_answer)?;
+                .call_shard(shard, move |member, now, _| next(member, check, now))
+                .ok_or_else(no_response)?;
         }
         wrong.append(&mut check.problems);
     }

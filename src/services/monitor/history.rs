@@ -37,7 +37,7 @@ struct Past {
 
 impl History {
     /// Records a sample of the counters.
-    pub fn note(&self, now: Instant, counters: Counters) {
+    pub fn record(&self, now: Instant, counters: Counters) {
         let mut past = self.0.lock();
         if let Some((at, before)) = past.last {
             if past.rates.len() == KEPT {
@@ -64,11 +64,11 @@ mod tests {
         let start = Instant::now();
         for n in 0..=2 {
             let counters = [10 * n, 100 * n, 0, 1];
-            history.note(start + INTERVAL * u32::try_from(n).unwrap(), counters);
+            history.record(start + INTERVAL * u32::try_from(n).unwrap(), counters);
         }
         assert_eq!(history.rates(), [[5.0, 50.0, 0.0, 0.0]; 2]);
         for n in 3..1000 {
-            history.note(start + INTERVAL * n, [20, 200, 0, 1]);
+            history.record(start + INTERVAL * n, [20, 200, 0, 1]);
         }
         assert_eq!(history.rates(), [[0.0; 4]; KEPT]);
     }

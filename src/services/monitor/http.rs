@@ -1,6 +1,6 @@
-//! One HTTP/1.1 connection of the monitoring server, without the socket ("spec 04, 2").
+//! One HTTP/1.1 connection of the monitoring server, without the socket.
 //!
-//! The driver hands in what it read with [`HttpConnection::receive`], then calls
+//! The driver dispatches what it read with [`HttpConnection::receive`], then calls
 //! [`HttpConnection::next_event`] until it returns None, answering each request in order with
 //! [`super::response::Response::encode`] before it asks for the next. It arms a timer for
 //! [`HttpConnection::deadline`] and closes the connection without a word when that passes. After
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::request::{Method, Request};
 use super::response::rejection;
-use crate::base::query::Query;
+use crate::base::http::query::Query;
 
 /// Largest head: the reference's 1 MiB and the slack its reader allows.
 pub const MAX_HEAD_BYTES: usize = (1 << 20) + 4096;
@@ -62,7 +62,7 @@ enum Chunk {
 /// The result of one parsing step.
 enum Step {
     /// Another step can be taken at once.
-    GoOn(Phase),
+    Resume(Phase),
     /// Nothing more without input.
     Wait(Phase),
     /// A request is to be answered.
@@ -133,12 +133,12 @@ impl HttpConnection {
                 }
             };
             match step {
-                Step::GoOn(phase) => self.phase = phase,
+                Step::Resume(phase) => self.phase = phase,
                 Step::Wait(phase) => {
                     self.phase = phase;
                     return None;
                 }
-                Step::Reject(answer) => return Some(Event::Reject(answer)),
+                Step::Reject(response) => return Some(Event::Reject(response)),
                 Step::Deliver(request) => {
                     if request.keep_alive {
                         self.phase = Phase::Head;
@@ -158,8 +158,8 @@ impl HttpConnection {
             let Some(end) = memchr::memchr(b'\n', &self.inbox) else {
                 return self.wait_for_head();
             };
-            if let Err(answer) = check_first_line(self.inbox.get(..end).unwrap_or_default()) {
-                return Step::Reject(answer);
+            if let Err(response) = check_first_line(self.inbox.get(..end).unwrap_or_default()) {
+                return Step::Reject(response);
             }
             self.first_line_checked = true;
         }
@@ -172,12 +172,12 @@ impl HttpConnection {
         self.searched = 0;
         self.first_line_checked = false;
         match parsed {
-            Err(answer) => Step::Reject(answer),
+            Err(response) => Step::Reject(response),
             Ok((request, Body::Length(remaining))) => {
-                Step::GoOn(Phase::Body { request, remaining })
+                Step::Resume(Phase::Body { request, remaining })
             }
             Ok((request, Body::Chunked)) => {
-                Step::GoOn(Phase::Chunks { request, chunk: Chunk::Size, skipped: 0 })
+                Step::Resume(Phase::Chunks { request, chunk: Chunk::Size, skipped: 0 })
             }
         }
     }
@@ -233,7 +233,7 @@ impl HttpConnection {
             let left = self.skip(remaining);
             let skipped = skipped.saturating_add(remaining.saturating_sub(left));
             return if left == 0 {
-                Step::GoOn(Phase::Chunks { request, chunk: Chunk::DataEnd, skipped })
+                Step::Resume(Phase::Chunks { request, chunk: Chunk::DataEnd, skipped })
             } else {
                 Step::Wait(Phase::Chunks { request, chunk: Chunk::Data(left), skipped })
             };
@@ -259,7 +259,7 @@ impl HttpConnection {
             Chunk::Trailer => Chunk::Trailer,
             Chunk::DataEnd | Chunk::Data(_) => return Step::last(request),
         };
-        Step::GoOn(Phase::Chunks { request, chunk, skipped })
+        Step::Resume(Phase::Chunks { request, chunk, skipped })
     }
 }
 

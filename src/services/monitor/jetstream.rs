@@ -1,11 +1,11 @@
-//! What several documents show of JetStream (spec 04 §3.2).
+//! What several documents show of JetStream.
 
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
-use cluster::server::MetaReport;
-use jetstream::api_level::API_LEVEL;
+use cluster::shard::MetaReport;
+use jetstream::api::level::API_LEVEL;
 use jetstream::config::StorageType;
-use jetstream::server::{Commit, Totals};
+use jetstream::shard::{Commit, Totals};
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -175,6 +175,6 @@ pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
 
 /// The totals over all accounts; zero if JetStream is too busy to answer.
 pub fn totals(handle: &Handle) -> Totals {
-    let shards = handle.ask_all(|engine, _, _| engine.totals()).unwrap_or_default();
+    let shards = handle.call_all(|engine, _, _| engine.totals()).unwrap_or_default();
     shards.into_iter().fold(Totals::default(), Totals::with_shard)
 }

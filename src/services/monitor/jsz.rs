@@ -1,12 +1,12 @@
-//! `/jsz` (spec 04 §3.9).
+//! `/jsz`.
 
 use super::jetstream::{Config, Limits, Stats, config, limits, running, stats};
 use crate::base::format::{Time, is_default};
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
-use cluster::server::MetaReport;
-use jetstream::server::{AccountDetail, DetailCursor, StreamDetail, Totals, Wanted};
-use parser::quote::quoted;
+use cluster::shard::MetaReport;
+use jetstream::shard::{AccountDetail, DetailCursor, DetailOptions, StreamDetail, Totals};
+use parser::compat::quote::quoted;
 use serde::Serialize;
 use std::time::SystemTime;
 
@@ -16,17 +16,17 @@ pub struct JszOptions {
     /// Answer only as the leader of the JetStream cluster.
     pub leader_only: bool,
     /// The account details to show.
-    pub wanted: Wanted,
+    pub wanted: DetailOptions,
 }
 
-/// The answer to `leader-only` on a server that is not the meta leader.
+/// The reply to `leader-only` on a server that is not the meta leader.
 const NOT_LEADER: &str = "filtered response: not leader";
 /// Accounts on a page.
 const DEFAULT_ACCOUNTS: usize = 1024;
 
 /// The requested account details, as given in the request.
 #[derive(Clone, Debug, Default)]
-pub struct Asked {
+pub struct RequestedDetails {
     /// One account alone, or empty.
     pub account: String,
     /// All accounts.
@@ -49,22 +49,22 @@ pub struct Asked {
     pub limit: i64,
 }
 
-impl From<Asked> for Wanted {
-    fn from(asked: Asked) -> Wanted {
-        let streams = asked.streams || asked.consumers;
-        let account = Some(asked.account).filter(|name| !name.is_empty());
-        let offset = usize::try_from(asked.offset).ok().filter(|_| asked.limit >= 0);
-        Wanted {
-            accounts: asked.accounts || (streams && account.is_none()),
+impl From<RequestedDetails> for DetailOptions {
+    fn from(requested: RequestedDetails) -> DetailOptions {
+        let streams = requested.streams || requested.consumers;
+        let account = Some(requested.account).filter(|name| !name.is_empty());
+        let offset = usize::try_from(requested.offset).ok().filter(|_| requested.limit >= 0);
+        DetailOptions {
+            accounts: requested.accounts || (streams && account.is_none()),
             account,
             streams,
-            consumers: asked.consumers,
-            direct_consumers: asked.direct_consumers,
-            config: asked.config,
-            raft: asked.raft,
-            led_streams_only: asked.stream_leader_only,
+            consumers: requested.consumers,
+            direct_consumers: requested.direct_consumers,
+            config: requested.config,
+            raft: requested.raft,
+            led_streams_only: requested.stream_leader_only,
             offset: offset.unwrap_or(0),
-            limit: match asked.limit {
+            limit: match requested.limit {
                 0 => Some(DEFAULT_ACCOUNTS),
                 limit => usize::try_from(limit).ok(),
             },
@@ -129,15 +129,16 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     };
     let handle = &*handle;
     let raft = options.wanted.raft;
-    let answers = handle.ask_all(move |member, now, _| {
+    let responses = handle.call_all(move |member, now, _| {
         let led = if raft { member.leader_counts() } else { (0, 0) };
         (member.totals(), led, member.meta_report(now))
     });
-    let answer =
-        answers.into_iter().flatten().reduce(|(totals, led, meta), (more, also_led, _)| {
+    let response =
+        responses.into_iter().flatten().reduce(|(totals, led, meta), (more, also_led, _)| {
             (totals.with_shard(more), (led.0 + also_led.0, led.1 + also_led.1), meta)
         });
-    let (totals, led, meta) = answer.unwrap_or_else(|| (Totals::default(), (0, 0), handle.meta()));
+    let (totals, led, meta) =
+        response.unwrap_or_else(|| (Totals::default(), (0, 0), handle.meta()));
     if options.leader_only && meta.as_ref().is_some_and(|meta| !meta.is_leader) {
         return Err(NOT_LEADER.to_owned());
     }
@@ -161,7 +162,7 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
 pub fn account_details(
     server: &ServerServices,
     handle: &Handle,
-    wanted: &Wanted,
+    wanted: &DetailOptions,
     max_streams: usize,
 ) -> Vec<AccountDetail> {
     let accounts = {
@@ -205,14 +206,14 @@ fn detail_of_shard(
     handle: &Handle,
     shard: usize,
     account: &str,
-    wanted: &Wanted,
+    wanted: &DetailOptions,
     max_streams: usize,
 ) -> Option<Option<AccountDetail>> {
     let mut whole: Option<AccountDetail> = None;
     let mut next = Some(DetailCursor::default());
     while let Some(from) = next {
         let (account, wanted) = (account.to_owned(), wanted.clone());
-        let part = handle.ask_shard(shard, move |engine, now, out| {
+        let part = handle.call_shard(shard, move |engine, now, out| {
             let mut part = engine.account_detail(&account, &wanted, &from, now, out)?;
             engine.add_cluster_details(&mut part, wanted.raft, now);
             Some(part)
@@ -244,21 +245,21 @@ fn tag(server: &ServerServices, detail: &mut AccountDetail) {
 /// What `/jsz` shows of one account.
 ///
 /// # Errors
-/// The text of the answer: JetStream is off, or not for that account.
+/// The text of the reply: JetStream is off, or not for that account.
 pub fn jsz_of_account(
     server: &ServerServices,
     name: &str,
-    asked: Asked,
+    requested: RequestedDetails,
 ) -> Result<AccountDetail, String> {
     let Some(handle) = running(server) else { return Err("jetstream not enabled".to_owned()) };
     if server.account(name).is_none() {
         return Err(format!("account {} not found", quoted(name)));
     }
     // Consumers are shown with their streams alone, as the reference has it.
-    let streams = asked.streams;
+    let streams = requested.streams;
     let account = name.to_owned();
-    let wanted = Asked { account, ..asked }.into();
-    let wanted = Wanted { streams, accounts: false, ..wanted };
+    let wanted = RequestedDetails { account, ..requested }.into();
+    let wanted = DetailOptions { streams, accounts: false, ..wanted };
     let details = account_details(server, &handle, &wanted, usize::MAX);
     let detail = details.into_iter().find(|detail| detail.id == name);
     detail.ok_or_else(|| format!("account {} not jetstream enabled", quoted(name)))

@@ -1,4 +1,4 @@
-//! `/routez`, `/gatewayz` and `/leafz` (spec 04 §3.3 to §3.5): the connections to other servers.
+//! `/routez`, `/gatewayz` and `/leafz`: the connections to other servers.
 
 use super::parameters::Subscriptions;
 use super::subsz::SubDetail;
@@ -13,7 +13,7 @@ use crate::core::peers::ShownSubscription;
 use crate::core::subscription::{Destination, Subscription};
 use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
-use parser::json_input::SubjectLists;
+use parser::compat::json_read::SubjectLists;
 use serde::Serialize;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -334,8 +334,8 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
         server_id: server.info().server_id.clone(),
         now: Time::utc(now),
         name: gateways.map(|own| own.name.clone()).unwrap_or_default(),
-        host: gateways.map(|own| own.told_at.0.clone()).unwrap_or_default(),
-        port: gateways.map_or(0, |own| own.told_at.1),
+        host: gateways.map(|own| own.reported_at.0.clone()).unwrap_or_default(),
+        port: gateways.map_or(0, |own| own.reported_at.1),
         outbound_gateways: (name.is_empty() || gateways.is_none()).then(BTreeMap::new),
         inbound_gateways: BTreeMap::new(),
     };

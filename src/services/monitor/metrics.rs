@@ -30,9 +30,9 @@ use crate::base::config::text::parse_duration;
 use crate::base::format::since;
 use crate::base::histogram::FIRST_NANOS;
 use crate::base::histogram::{Histogram, Snapshot};
+use crate::base::http::query::Query;
 use crate::base::process::limits;
 use crate::base::process::usage::ProcessStat;
-use crate::base::query::Query;
 use crate::core::delivery::Kind;
 use crate::services::server::ServerServices;
 use families::{Families, labelled};
@@ -43,9 +43,9 @@ use std::time::SystemTime;
 
 pub use families::Format;
 
-/// The most accounts shown, in name order.
+/// The maximum number of accounts shown, in name order.
 const MAX_ACCOUNTS: usize = 1000;
-/// The most connections shown, if they are requested.
+/// The maximum number of connections shown, if they are requested.
 const MAX_CONNECTIONS: i64 = 10_000;
 /// The first part of names, unless another is asked for; JetStream has its own.
 const SERVER_PREFIX: &str = "gnatsd";
@@ -170,9 +170,9 @@ fn certificate(figures: &mut Figures, server: &ServerServices) {
 fn process(families: &mut Families, start: SystemTime) {
     let mut gauge = |figure: &str, value: u64| families.gauge("process", figure, "", value);
     gauge("start_time_seconds", since(SystemTime::UNIX_EPOCH, start).as_secs());
-    if let Some((open, most)) = limits::open_files() {
+    if let Some((open, max)) = limits::open_files() {
         gauge("open_fds", open);
-        gauge("max_fds", most);
+        gauge("max_fds", max);
     }
     if let Some(stat) = ProcessStat::read() {
         gauge("resident_memory_bytes", stat.resident_bytes);
@@ -307,9 +307,9 @@ fn all_connections(figures: &mut Figures, server: &ServerServices) {
         for (sum, own) in sums.iter_mut().zip(own) {
             *sum = sum.saturating_add(own);
         }
-        pending.note(u64::try_from(pending_bytes).unwrap_or(u64::MAX));
+        pending.record(u64::try_from(pending_bytes).unwrap_or(u64::MAX));
         if !client.rtt().is_zero() {
-            rtt.note(u64::try_from(client.rtt().as_nanos()).unwrap_or(u64::MAX));
+            rtt.record(u64::try_from(client.rtt().as_nanos()).unwrap_or(u64::MAX));
         }
     }
     let count = clients.len();

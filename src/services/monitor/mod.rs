@@ -1,4 +1,4 @@
-//! The monitoring endpoints (spec 04 §1 to §3).
+//! The monitoring endpoints.
 //!
 //! Serving:
 //! * [`service`]: the reactor of the monitoring port, with a thread of its own;

@@ -1,9 +1,9 @@
-//! Typed query parameters, and the error texts for invalid values ("spec 04, 2").
+//! Typed query parameters, and the error texts for invalid values.
 //!
 //! An absent or empty parameter is false or zero. The error text is the body of a 400 answer.
 
-use crate::base::query::Query;
-use parser::quote::quoted;
+use crate::base::http::query::Query;
+use parser::compat::quote::quoted;
 
 /// Whether `subs` asks for no subscriptions, a list, or details.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

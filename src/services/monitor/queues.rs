@@ -1,7 +1,7 @@
-//! `/ipqueuesz` (spec 04 §3.11): what waits for the threads of the server.
+//! `/ipqueuesz`: what waits for the threads of the server.
 
 use super::jetstream::running;
-use super::jsz::{Asked, account_details};
+use super::jsz::{RequestedDetails, account_details};
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
 use serde::Serialize;
@@ -54,17 +54,17 @@ pub fn queues(
 /// The queues that the reference has for each stream and consumer. What waits for those waits in the
 /// one inbox, so these are always empty.
 fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = String> {
-    let asked = Asked {
+    let requested = RequestedDetails {
         accounts: true,
         streams: true,
         consumers: true,
         direct_consumers: true,
         config: true,
         limit: -1,
-        ..Asked::default()
+        ..RequestedDetails::default()
     };
     let mut names = Vec::new();
-    for account in account_details(server, handle, &asked.into(), usize::MAX) {
+    for account in account_details(server, handle, &requested.into(), usize::MAX) {
         // Plain structures in memory always serialise.
         let detail = serde_json::to_value(&account).unwrap_or_default();
         let list = |value: &Value, key: &str| value[key].as_array().cloned().unwrap_or_default();

@@ -1,12 +1,12 @@
-//! `/raftz`: this server's members of RAFT groups (spec 04 §3.12, spec 08a §16).
+//! `/raftz`: this server's members of RAFT groups.
 
 use super::jetstream::running;
 use crate::base::format::{GoDuration, is_default};
 use crate::services::server::ServerServices;
 use cluster::raft::State;
-use cluster::server::{GroupReport, PeerReport};
-use jetstream::time::Timestamp;
+use cluster::shard::{GroupReport, PeerReport};
 use jetstream::types::StreamState;
+use jetstream::util::time::Timestamp;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -123,7 +123,7 @@ pub fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raft
         name => name.to_owned(),
     };
     let group = group.to_owned();
-    let reports = running(server)?.ask_all(move |member, now, _| {
+    let reports = running(server)?.call_all(move |member, now, _| {
         member.group_reports(
             |asset, name| asset.account == account && (group.is_empty() || name == group),
             now,

@@ -15,8 +15,8 @@ const DOCUMENT_THREADS: usize = 2;
 /// The endpoints that have their own thread, because probes time out after a few seconds.
 const PROBES: [&str; 2] = ["/healthz", "/varz"];
 
-/// An answer, ready to be sent.
-pub struct Answer {
+/// A reply, ready to be sent.
+pub struct RenderedResponse {
     /// The bytes.
     pub bytes: Vec<u8>,
     /// The connection is closed after it.
@@ -25,7 +25,7 @@ pub struct Answer {
     pub lingers: bool,
 }
 
-type Done = Box<dyn FnOnce(Answer) + Send>;
+type Done = Box<dyn FnOnce(RenderedResponse) + Send>;
 type Job = (Request, Done);
 
 /// The render threads. When this is dropped, they end after their current jobs.
@@ -49,7 +49,7 @@ impl RenderThreads {
     }
 
     /// Queues a request for rendering; `done` is called on another thread.
-    pub fn answer(&self, request: Request, done: Done) {
+    pub fn respond(&self, request: Request, done: Done) {
         let is_probe = PROBES.iter().any(|path| request.path.ends_with(path));
         let queue = if is_probe { &self.probes } else { &self.documents };
         // The threads keep receiving as long as `self` exists.
@@ -77,10 +77,10 @@ fn work(server: &ServerServices, jobs: &Mutex<Receiver<Job>>) {
         // One thread waits for a job while it holds the lock; the others wait for the lock.
         let Ok((request, done)) = jobs.lock().recv() else { return };
         let mut bytes = Vec::new();
-        let answer = endpoints::answer(server, &request);
-        let closes = answer.encode(&request, SystemTime::now(), &mut bytes);
+        let response = endpoints::respond(server, &request);
+        let closes = response.encode(&request, SystemTime::now(), &mut bytes);
         let lingers = !matches!(request.method, Method::Get | Method::Head);
-        done(Answer { bytes, closes, lingers });
+        done(RenderedResponse { bytes, closes, lingers });
     }
 }
 
@@ -112,26 +112,26 @@ mod tests {
         let render_threads = RenderThreads::start(&server).expect("threads");
         let (busy, release) = channel::<()>();
         let release = Arc::new(Mutex::new(release));
-        let (answers, answered) = channel();
+        let (responses, replied) = channel();
         for _ in 0..2 * DOCUMENT_THREADS {
-            let (release, answers) = (release.clone(), answers.clone());
-            let slow = move |answer: Answer| {
+            let (release, responses) = (release.clone(), responses.clone());
+            let slow = move |response: RenderedResponse| {
                 // Until nobody can say anything any more.
                 let _ = release.lock().recv();
-                answers.send(answer.bytes).expect("somebody waits");
+                responses.send(response.bytes).expect("somebody waits");
             };
-            render_threads.answer(get("/subsz"), Box::new(slow));
+            render_threads.respond(get("/subsz"), Box::new(slow));
         }
         let (probed, probe) = channel();
         for path in ["/healthz", "/nats/varz"] {
             let probed = probed.clone();
             render_threads
-                .answer(get(path), Box::new(move |a| probed.send(a.bytes).expect("waits")));
+                .respond(get(path), Box::new(move |a| probed.send(a.bytes).expect("waits")));
         }
         for _ in 0..2 {
             assert!(probe.recv().expect("an answer").starts_with(b"HTTP/1.0 "));
         }
-        drop((busy, answers));
-        assert_eq!(answered.iter().count(), 2 * DOCUMENT_THREADS);
+        drop((busy, responses));
+        assert_eq!(replied.iter().count(), 2 * DOCUMENT_THREADS);
     }
 }

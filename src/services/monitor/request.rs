@@ -1,14 +1,14 @@
-//! A monitoring request ("spec 04, 2"): method, path and query, and what its answer has to obey.
+//! A monitoring request: method, path and query, and what its reply has to obey.
 
 use super::response::Response;
-use crate::base::query::{Query, percent_decode};
+use crate::base::http::query::{Query, percent_decode};
 
 /// The methods that matter; any other is served like GET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     /// GET.
     Get,
-    /// HEAD: the answer has no body.
+    /// HEAD: the reply has no body.
     Head,
     /// CONNECT, whose target is never redirected.
     Connect,
@@ -110,7 +110,7 @@ pub enum Resolution {
     /// An endpoint, by its path without the base path, such as `/varz`; the root is `/`. Nothing
     /// says that it exists.
     Endpoint(String),
-    /// The answer is already known.
+    /// The reply is already known.
     Answer(Response),
 }
 

@@ -1,4 +1,4 @@
-//! Answers of the monitoring server ("spec 04, 2").
+//! Answers of the monitoring server.
 //!
 //! Header order, framing and bodies follow the reference's HTTP stack: headers a handler set come
 //! sorted, then date, length, a sniffed type, connection and transfer encoding. Bodies of up to
@@ -61,7 +61,7 @@ impl Status {
     }
 }
 
-/// An answer; independent of the connection it is sent on.
+/// A reply; independent of the connection it is sent on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     status: Status,
@@ -73,7 +73,7 @@ pub struct Response {
 }
 
 impl Response {
-    /// An endpoint's answer. Also for `/stacksz`, whose text is labelled JSON all the same.
+    /// An endpoint's reply. Also for `/stacksz`, whose text is labelled JSON all the same.
     pub fn json(status: Status, body: Vec<u8>) -> Self {
         let headers = vec![
             ("Access-Control-Allow-Origin", "*".to_owned()),
@@ -119,7 +119,7 @@ impl Response {
         Response { status: Status::Ok, headers: Vec::new(), sniffed_type: Some(HTML), body }
     }
 
-    /// The answer for a path nothing is served at.
+    /// The reply for a path nothing is served at.
     pub fn not_found() -> Self {
         let headers = vec![
             ("Content-Type", TEXT.to_owned()),
@@ -142,12 +142,12 @@ impl Response {
         Response { status: Status::TemporaryRedirect, headers, sniffed_type: None, body }
     }
 
-    /// The answer to `OPTIONS *`.
+    /// The reply to `OPTIONS *`.
     pub(super) fn options() -> Self {
         Response { status: Status::Ok, headers: Vec::new(), sniffed_type: None, body: Vec::new() }
     }
 
-    /// Appends the answer to a request; true when the connection is to be closed behind it.
+    /// Appends the reply to a request; true when the connection is to be closed behind it.
     pub fn encode(&self, request: &Request, now: SystemTime, out: &mut Vec<u8>) -> bool {
         let is_head = request.method == Method::Head;
         let has_length =
@@ -190,7 +190,7 @@ impl Response {
     }
 }
 
-/// The answer to what is not a request this server understands; the connection ends with it.
+/// The reply to what is not a request this server understands; the connection ends with it.
 pub(super) fn rejection(status: &str, body: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(160);
     let written =
@@ -231,7 +231,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::base::query::Query;
+    use crate::base::http::query::Query;
 
     const DATE: &str = "Date: Thu, 29 Feb 2024 23:59:58 GMT\r\n";
 

@@ -1,4 +1,4 @@
-//! The page at the root of the monitoring port (spec 04 §2.1): live figures, which a script takes from
+//! The page at the root of the monitoring port: live figures, which a script takes from
 //! [`statusz`](super::statusz), and the reference's links.
 
 use crate::base::info::{VERSION, own_version};

@@ -1,4 +1,4 @@
-//! The reactor of the monitoring port (spec 04 §2): sockets on one side, [`HttpConnection`]s on the
+//! The reactor of the monitoring port: sockets on one side, [`HttpConnection`]s on the
 //! other. It has a thread of its own; the documents are made on those of [`RenderThreads`].
 //!
 //! Bounds: [`MAX_CONNECTIONS`] connections, beyond which the longest idle one is closed to make room; per
@@ -6,7 +6,7 @@
 //! connection whose peer reads nothing for [`WRITE_DEADLINE_MS`].
 
 use super::http::{Event, HttpConnection};
-use super::render_threads::{Answer, RenderThreads};
+use super::render_threads::{RenderThreads, RenderedResponse};
 use crate::base::listen::{ListenError, host_port, listen};
 use crate::base::process::banner;
 use crate::base::process::errno::error_text;
@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 const MAX_CONNECTIONS: usize = 1024;
 /// Output above which the next request of a connection waits.
 const PENDING_BYTES: usize = 64 * 1024;
-/// The most bytes of requests that may wait for that output; a peer that sends more without reading is disconnected.
+/// The maximum number of bytes of requests that may wait for that output; a peer that sends more without reading is disconnected.
 const WAITING_BYTES: usize = 2 << 20;
 /// The longest time that a peer may read none of its pending output, in milliseconds.
 const WRITE_DEADLINE_MS: u64 = 60_000;
@@ -87,7 +87,7 @@ pub enum Message {
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     Stepped(Token, Handshake, Refusal),
     /// The rendered response for a connection.
-    Answered(Token, Answer),
+    Answered(Token, RenderedResponse),
     /// Close everything and end.
     Shutdown,
 }
@@ -155,7 +155,7 @@ enum Phase {
     Open,
     /// A render thread is answering a request; nothing is read meanwhile.
     Answering,
-    /// The last answer is on its way; then the connection is closed.
+    /// The last reply is on its way; then the connection is closed.
     LastAnswer,
     /// Like `LastAnswer`, but the connection lingers afterwards so that the peer can read the response.
     Refusal,
@@ -175,7 +175,7 @@ struct Turns {
 
 impl Turns {
     /// Moves a connection to the end of the idle or the answering list, and updates its key in `place`.
-    fn note(&mut self, place: &mut u64, token: Token, answering: bool) {
+    fn record(&mut self, place: &mut u64, token: Token, answering: bool) {
         self.remove(*place);
         self.last += 1;
         *place = self.last;
@@ -258,9 +258,9 @@ impl Peer {
                     self.phase = Phase::Answering;
                     io.pause();
                     let (sender, token) = (service.sender.clone(), io.egress().token());
-                    service.turns.note(&mut self.place, token, true);
-                    let done = move |answer| sender.send(Message::Answered(token, answer));
-                    return service.render_threads.answer(request, Box::new(done));
+                    service.turns.record(&mut self.place, token, true);
+                    let done = move |response| sender.send(Message::Answered(token, response));
+                    return service.render_threads.respond(request, Box::new(done));
                 }
                 Some(Event::Reject(bytes)) => {
                     io.reply().extend_from_slice(&bytes);
@@ -272,12 +272,17 @@ impl Peer {
         self.end(io);
     }
 
-    fn answered(&mut self, service: &mut MonitorService, io: &mut Io<'_>, answer: &Answer) {
+    fn replied(
+        &mut self,
+        service: &mut MonitorService,
+        io: &mut Io<'_>,
+        response: &RenderedResponse,
+    ) {
         io.resume();
-        service.turns.note(&mut self.place, io.egress().token(), false);
-        io.reply().extend_from_slice(&answer.bytes);
+        service.turns.record(&mut self.place, io.egress().token(), false);
+        io.reply().extend_from_slice(&response.bytes);
         io.hand_over_now();
-        self.phase = match (answer.closes, answer.lingers) {
+        self.phase = match (response.closes, response.lingers) {
             (false, _) => Phase::Open,
             (true, false) => Phase::LastAnswer,
             (true, true) => Phase::Refusal,
@@ -285,7 +290,7 @@ impl Peer {
         self.serve(service, io);
     }
 
-    /// Closes the connection when its last answer has gone out.
+    /// Closes the connection when its last reply has gone out.
     fn end(&mut self, io: &mut Io<'_>) {
         if self.phase == Phase::Lingering {
             return;
@@ -343,7 +348,7 @@ impl Service for MonitorService {
             let phase = if self.secure { Phase::Sniffing } else { Phase::Open };
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
             let mut peer = Peer { address, http, phase, waiting_bytes: 0, place: 0 };
-            self.turns.note(&mut peer.place, io.egress().token(), false);
+            self.turns.record(&mut peer.place, io.egress().token(), false);
             peer.arm_deadline(io);
             peer
         });
@@ -450,8 +455,8 @@ impl Service for MonitorService {
                 verifier::set_refusal(refusal);
                 core.resume_handshake(self, token, handshake);
             }
-            Message::Answered(token, answer) => {
-                core.with(self, token, |service, peer, io| peer.answered(service, io, &answer));
+            Message::Answered(token, response) => {
+                core.with(self, token, |service, peer, io| peer.replied(service, io, &response));
             }
             Message::Shutdown => {
                 core.unlisten(LISTENER);

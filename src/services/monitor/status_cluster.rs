@@ -3,7 +3,7 @@
 
 use super::jetstream::running;
 use crate::services::server::ServerServices;
-use cluster::server::DegradedStream;
+use cluster::shard::DegradedStream;
 use serde::Serialize;
 
 /// Degraded streams that are shown.
@@ -42,7 +42,7 @@ struct Server {
 impl Cluster {
     /// `None` where JetStream is not clustered or does not answer.
     pub(super) fn of(server: &ServerServices) -> Option<Cluster> {
-        let shards = running(server)?.ask_all(|member, now, _| {
+        let shards = running(server)?.call_all(|member, now, _| {
             (member.meta_report(now), member.leader_counts(), member.degraded_streams(now))
         })?;
         let (mut meta, mut led_streams, mut led_consumers, mut degraded) = (None, 0, 0, Vec::new());

@@ -8,15 +8,15 @@
 use super::healthz::{HealthzOptions, healthz};
 use super::history::{Counters, INTERVAL, per_second, rates};
 use super::jetstream::{running, totals as stored};
-use super::jsz::{Asked, account_details};
+use super::jsz::{RequestedDetails, account_details};
 use super::status_cluster::Cluster;
 use crate::base::format::{since, uptime};
 use crate::base::json;
 use crate::core::peers::ClientShared;
 use crate::services::server::ServerServices;
 use jetstream::config::StorageType;
-use jetstream::server::StreamDetail;
-use jetstream::time::Timestamp;
+use jetstream::shard::StreamDetail;
+use jetstream::util::time::Timestamp;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -309,20 +309,20 @@ fn clients(
 fn storage(server: &ServerServices, seen: &mut Seen, passed: Duration) -> Option<Storage> {
     let handle = running(server)?;
     let totals = stored(&handle);
-    let asked = Asked {
+    let requested = RequestedDetails {
         accounts: true,
         streams: true,
         consumers: true,
         config: true,
         limit: -1,
-        ..Asked::default()
+        ..RequestedDetails::default()
     };
     let (mut streams, mut consumers) = (Vec::new(), Vec::new());
     let (mut last, mut delivered) = (HashMap::new(), HashMap::new());
     let now = Timestamp::from_nanos(jiff::Timestamp::now().as_nanosecond().try_into().unwrap_or(0));
     let age = |at: Timestamp| (!at.is_zero()).then(|| now.saturating_since(at).as_secs());
     let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-    for account in account_details(server, &handle, &asked.into(), usize::MAX) {
+    for account in account_details(server, &handle, &requested.into(), usize::MAX) {
         for StreamDetail { name, cluster, config, state, consumer_detail, .. } in
             account.stream_detail
         {

@@ -1,9 +1,9 @@
-//! `/subsz` (spec 04 §3.6): statistics of the subscriptions, and the subscriptions.
+//! `/subsz`: statistics of the subscriptions, and the subscriptions.
 
 use super::connz::DEFAULT_LIMIT;
 use super::parameters;
 use crate::base::format::{Time, is_default};
-use crate::base::query::Query;
+use crate::base::http::query::Query;
 use crate::core::peers::ShownSubscription;
 use crate::core::subscription::{Destination, Subscription};
 use crate::services::server::ServerServices;

@@ -1,4 +1,4 @@
-//! `/varz` (spec 04 §3.1): the server as a whole.
+//! `/varz`: the server as a whole.
 //!
 //! Every request builds the document from the options in force and the counters. The reference
 //! keeps its first document and renews parts of it, which cannot be told from this except that its

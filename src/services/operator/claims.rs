@@ -1,30 +1,30 @@
-//! Converts an account's claims to its limits, mappings, exports and imports (spec 03 §13 and §25).
+//! Converts an account's claims to its limits, mappings, exports and imports.
 
 use crate::base::config::options::account::{
     MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
 };
 use crate::base::jwt::account::JetStreamLimits;
-use crate::base::jwt::shares::{Export, Import};
+use crate::base::jwt::import_export::{Export, Import};
 use crate::base::jwt::user::UNLIMITED;
 use crate::base::jwt::{AccountClaims, ActivationClaims, Share, decode_account, decode_activation};
-use crate::base::jwt::{is_revoked, shares};
+use crate::base::jwt::{import_export, is_revoked};
 use crate::base::logging::Logger;
-use crate::core::account::linking::{Activated, Activations, ShareKind};
-use crate::core::account::shares::{
-    DEFAULT_RESPONSE_THRESHOLD, ServiceExport, StreamExport, Terms, Wanted,
+use crate::core::account::import_export::{
+    DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport, StreamExport, Wanted,
 };
+use crate::core::account::resolve_imports::{Activated, Activations, ShareKind};
 use crate::core::account::trust::Trust;
 use crate::core::account::{Account, AccountLimits, Definition, Mappings};
+use crate::core::auth::jwt_user::{clamp, permissions};
 use crate::core::auth::operators::Operators;
 use crate::core::auth::permissions::Permissions;
-use crate::core::auth::token_user::{clamp, permissions};
 use crate::core::message_trace::AccountDestination;
 use ::sublist::gsl::SimpleSublist;
 use ::sublist::subject::is_valid_publish_subject;
 use jetstream::api::responses::AccountLimits as AccountStorage;
-use jetstream::server::Tiers;
-use jetstream::server::usage::UNTIERED;
-use parser::quote::quote;
+use jetstream::shard::Tiers;
+use jetstream::shard::accounts::usage::UNTIERED;
+use parser::compat::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -150,7 +150,7 @@ pub fn definition(claims: &AccountClaims, has_system_account: bool) -> Definitio
         let _ = services.insert(export.subject.as_bytes(), ());
     }
     for export in &claims.account.exports {
-        let terms = Terms {
+        let terms = ExportAuth {
             accounts: Vec::new(),
             token_position: u64::try_from(export.account_token_position).unwrap_or(0),
             token_required: export.token_required,
@@ -181,7 +181,7 @@ pub fn definition(claims: &AccountClaims, has_system_account: bool) -> Definitio
 
 fn service_export(
     export: &Export,
-    terms: Terms,
+    terms: ExportAuth,
     services: &SimpleSublist,
     has_system_account: bool,
 ) -> ServiceExport {
@@ -313,14 +313,14 @@ pub fn next_activation_end(definition: &Definition, now: i64) -> Option<i64> {
 
 /// The accounts whose claims are needed for those of an account.
 pub fn exporters(claims: &AccountClaims) -> impl Iterator<Item = &str> {
-    claims.account.imports.iter().map(|import: &shares::Import| import.account.as_str())
+    claims.account.imports.iter().map(|import: &import_export::Import| import.account.as_str())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::base::jwt::account::Trace;
-    use crate::base::jwt::shares::Latency;
+    use crate::base::jwt::import_export::Latency;
 
     fn claims() -> AccountClaims {
         AccountClaims::new("ACCOUNT")

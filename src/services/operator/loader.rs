@@ -1,25 +1,25 @@
 //! The account loader, the thread `accounts`: it fetches and applies account claims, handles their expiry, and
-//! answers requests about them (spec 03 §13 and §22.4).
+//! answers requests about them.
 //!
 //! It may block on the disk, but never on another server ([`loading`]). A connection that needs an account sends an
-//! [`Order`] and gets [`Notice::AccountFetched`].
+//! [`Command`] and gets [`Notice::AccountFetched`].
 
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
 use super::resolver::{FetchError, Resolver, warn_of_claims};
 use crate::base::jwt::AccountClaims;
 use crate::base::logging::Logger;
-use crate::core::account::linking::Unlinked;
+use crate::core::account::resolve_imports::Unlinked;
 use crate::core::account::trust::Trust;
 use crate::core::account::{Account, AccountLimits, Accounts, Definition};
+use crate::core::auth::jwt_user::{AccountFetcher, Done};
 use crate::core::auth::operators::Operators;
-use crate::core::auth::token_user::{AccountFetcher, Done};
 use crate::core::delivery::Kind;
-use crate::core::internal::{self, Context, Inbox, Mail, Wake};
+use crate::core::internal::{self, CommandQueue, Context, Inbox, Wake};
 use crate::services::server::ServerServices;
 use jiff::Timestamp;
-use loading::{Loading, Then};
-use parser::quote::quote;
+use loading::{Loading, OnLoaded};
+use parser::compat::quote::quote;
 use requests::Packing;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -37,7 +37,7 @@ const SLOW_FETCH: Duration = Duration::from_secs(1);
 /// Time between two attempts to fetch the system account.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(1);
 /// An order for the account loader.
-pub enum Order {
+pub enum Command {
     /// Fetch an account.
     Fetch {
         /// The account's key.
@@ -168,7 +168,7 @@ struct AccountLoader {
     former_fetches: Option<Fetches>,
     loading: Loading,
     context: Context,
-    orders: Arc<Mail<Order>>,
+    commands: Arc<CommandQueue<Command>>,
     /// Its internal client in the system account, if there is one.
     system: Option<Arc<internal::Client>>,
     subscriptions: Vec<internal::Interest>,
@@ -193,10 +193,10 @@ pub fn start(
     operators: Operators,
     resolver: Resolver,
     bootstraps: bool,
-) -> io::Result<Arc<Mail<Order>>> {
+) -> io::Result<Arc<CommandQueue<Command>>> {
     let inbox = Inbox::new();
-    let orders = Arc::new(Mail::new(inbox.clone()));
-    let loader_orders = orders.clone();
+    let commands = Arc::new(CommandQueue::new(inbox.clone()));
+    let loader_commands = commands.clone();
     let loader_server = server.clone();
     let loader_inbox = inbox.clone();
     let (subscribed, is_subscribed) = mpsc::sync_channel(1);
@@ -204,7 +204,7 @@ pub fn start(
         let system = loader_server.system_account().map(|account| {
             internal::Client::new(&loader_server, Kind::System, account, &loader_inbox)
         });
-        let fetches = fetches(&resolver, &loader_orders);
+        let fetches = fetches(&resolver, &loader_commands);
         let loader = AccountLoader {
             server: loader_server,
             operators,
@@ -213,7 +213,7 @@ pub fn start(
             former_fetches: None,
             loading: Loading::default(),
             context,
-            orders: loader_orders,
+            commands: loader_commands,
             system,
             subscriptions: Vec::new(),
             due: BTreeMap::new(),
@@ -228,16 +228,16 @@ pub fn start(
     })?;
     // If the thread has already ended, it has reported why.
     let _ = is_subscribed.recv();
-    Ok(orders)
+    Ok(commands)
 }
 
 /// Creates the fetch threads if the resolver is a URL resolver.
-fn fetches(resolver: &Resolver, orders: &Arc<Mail<Order>>) -> Option<Fetches> {
+fn fetches(resolver: &Resolver, commands: &Arc<CommandQueue<Command>>) -> Option<Fetches> {
     let Resolver::Url(fetcher) = resolver else { return None };
-    let (fetcher, orders) = (fetcher.clone(), orders.clone());
+    let (fetcher, commands) = (fetcher.clone(), commands.clone());
     Some(Fetches::new(
         move |account| fetcher.fetch(account),
-        move |account, fetched| orders.send(Order::Fetched(account, fetched)).is_ok(),
+        move |account, fetched| commands.send(Command::Fetched(account, fetched)).is_ok(),
     ))
 }
 
@@ -260,8 +260,8 @@ impl AccountLoader {
                 }
                 self.context.settle(batch);
             }
-            for order in self.orders.take() {
-                self.obey(order);
+            for command in self.commands.take() {
+                self.obey(command);
             }
             self.tick();
             self.pack();
@@ -335,12 +335,12 @@ impl AccountLoader {
         if expires != 0 && expires <= now {
             self.server.log.debugf(format_args!("Account [{name}] has expired"));
             account.set_expired(true);
-            return self.server.tell_account_changed(&account);
+            return self.server.notify_account_changed(&account);
         }
         let log = self.server.log.clone();
         let check = ActivationCheck { now, log: &log };
         if self.server.account_registry().relink(&account, &check) {
-            self.server.tell_account_changed(&account);
+            self.server.notify_account_changed(&account);
         }
         self.watch(&account);
     }
@@ -354,7 +354,7 @@ impl AccountLoader {
             let log = &self.server.log;
             log.noticef(format_args!("System account fetched and updated"));
         } else if !std::mem::replace(&mut self.loading.bootstrapping, true) {
-            self.load(&system.name, Then::Bootstrapped);
+            self.load(&system.name, OnLoaded::Bootstrapped);
         }
     }
 
@@ -368,15 +368,15 @@ impl AccountLoader {
 
     // ---- orders ----
 
-    fn obey(&mut self, order: Order) {
-        match order {
-            Order::Fetch { account, done } => match self.loading.opening.get_mut(&account) {
+    fn obey(&mut self, command: Command) {
+        match command {
+            Command::Fetch { account, done } => match self.loading.opening.get_mut(&account) {
                 Some(opening) => opening.waiters.push(done),
                 None => self.fetch(&account, done),
             },
-            Order::Fetched(account, fetched) => self.fetched(&account, fetched),
-            Order::Settled(load) => self.settled(load),
-            Order::Reload { preloaded, resolver, done } => {
+            Command::Fetched(account, fetched) => self.fetched(&account, fetched),
+            Command::Settled(load) => self.settled(load),
+            Command::Reload { preloaded, resolver, done } => {
                 if let Some(resolver) = resolver {
                     self.set_resolver(resolver);
                 }
@@ -402,7 +402,7 @@ impl AccountLoader {
     /// Switches to another resolver.
     fn set_resolver(&mut self, resolver: Resolver) {
         // Keep the old fetch threads, so that fetches in progress still complete.
-        let fetches = fetches(&resolver, &self.orders);
+        let fetches = fetches(&resolver, &self.commands);
         self.former_fetches = std::mem::replace(&mut self.fetches, fetches);
         self.resolver = resolver;
         self.subscriptions.drain(..).for_each(internal::Interest::end);
@@ -453,7 +453,7 @@ impl AccountLoader {
         let registry = self.server.account_registry();
         let changes = registry.change(account, &check, |_| Definition::default());
         for affected in changes.affected {
-            self.server.tell_account_changed(&affected);
+            self.server.notify_account_changed(&affected);
         }
         self.due.remove(&account.name);
     }
@@ -467,7 +467,7 @@ impl AccountLoader {
     /// Loads an account, if necessary, for a connection of one of its users.
     fn fetch(&mut self, name: &str, done: Done) {
         let Some(account) = self.server.account(name).filter(|a| a.trust().is_some()) else {
-            return self.load(name, Then::Tell(done));
+            return self.load(name, OnLoaded::Tell(done));
         };
         if !account.is_expired() {
             return done(Ok(()));
@@ -476,7 +476,7 @@ impl AccountLoader {
         if account.updated().elapsed().is_ok_and(|age| age < REFETCH_AFTER) {
             return done(Err("account expired".to_owned()));
         }
-        self.load(name, Then::TellRenewed(done));
+        self.load(name, OnLoaded::NotifyRenewed(done));
     }
 
     fn apply(&mut self, claims: &AccountClaims, token: &str) {
@@ -491,7 +491,7 @@ impl AccountLoader {
             now: unix_now(),
         };
         for affected in applier.apply(&account, claims, token) {
-            server.tell_account_changed(&affected);
+            server.notify_account_changed(&affected);
         }
         server.expel_over_limit(&account);
         self.watch(&account);
@@ -502,15 +502,15 @@ impl AccountLoader {
         &mut self,
         account: &Arc<Account>,
         token: &str,
-        then: Option<Then>,
+        then: Option<OnLoaded>,
     ) -> Result<(), String> {
         if account.trust().is_some_and(|trust| trust.token == token) {
             let name = &account.name;
             self.server.log.debugf(format_args!(
                 "Requested account update for [{name}], same claims detected"
             ));
-            if let Some(Then::Answer(reply, outcome)) = then {
-                self.answer(&reply, outcome);
+            if let Some(OnLoaded::Answer(reply, outcome)) = then {
+                self.respond(&reply, outcome);
             }
             return Ok(());
         }
@@ -522,7 +522,7 @@ impl AccountLoader {
         Ok(())
     }
 
-    fn update_from_resolver(&mut self, name: &str, then: Option<Then>) -> Result<(), String> {
+    fn update_from_resolver(&mut self, name: &str, then: Option<OnLoaded>) -> Result<(), String> {
         let Some(account) = self.server.account(name) else { return Ok(()) };
         match self.resolver.fetch(name, unix_now()) {
             Ok(token) => self.update(&account, &token, then),
@@ -554,7 +554,7 @@ impl AccountLoader {
             }
         });
         for affected in changes.affected {
-            self.server.tell_account_changed(&affected);
+            self.server.notify_account_changed(&affected);
         }
         self.end_jetstream(&account);
         self.due.remove(name);
@@ -577,9 +577,9 @@ impl AccountLoader {
     }
 }
 
-impl AccountFetcher for Mail<Order> {
+impl AccountFetcher for CommandQueue<Command> {
     fn fetch(&self, account: String, done: Done) -> bool {
-        self.send(Order::Fetch { account, done }).is_ok()
+        self.send(Command::Fetch { account, done }).is_ok()
     }
 }
 
@@ -587,14 +587,14 @@ impl ServerServices {
     /// Reloads the preloaded claims and the resolver after a configuration reload. Returns when all affected
     /// connections have been notified.
     pub fn reload_claims(&self, preloaded: &BTreeMap<String, String>, resolver: Option<Resolver>) {
-        if let Some(orders) = self.account_loader() {
+        if let Some(commands) = self.account_loader() {
             let (done, wait) = mpsc::channel();
             // Closed only when the server ends.
-            let _ = orders.send(Order::Reload { preloaded: preloaded.clone(), resolver, done });
+            let _ = commands.send(Command::Reload { preloaded: preloaded.clone(), resolver, done });
             // The loader drops the sender when it is done. If it is stopping, it may never take the order.
             let look_again = Duration::from_secs(1);
             while wait.recv_timeout(look_again) == Err(RecvTimeoutError::Timeout)
-                && !orders.inbox().is_closed()
+                && !commands.inbox().is_closed()
             {}
         }
     }

@@ -1,4 +1,4 @@
-//! Operator mode: accounts and users come as signed claims (spec 03 §7 and §22 to §25).
+//! Operator mode: accounts and users come as signed claims.
 //!
 //! * [`claims`]: converts an account's claims to its settings;
 //! * [`resolver`]: where the claims of accounts come from;

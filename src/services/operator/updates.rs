@@ -1,4 +1,4 @@
-//! Claims updates for the account that the subject names (spec 03 §22.4): the checks common to all resolvers, and
+//! Claims updates for the account that the subject names: the checks common to all resolvers, and
 //! the response. [`super::loader`] applies them; a server without operators refuses them all.
 
 use crate::base::jwt::decode_account;
@@ -7,9 +7,9 @@ use crate::core::events::ServerInfo;
 use crate::core::server::ServerCore;
 use serde::Serialize;
 
-/// The answer to a request about claims.
+/// The reply to a request about claims.
 #[derive(Serialize)]
-pub(super) struct Answer<'a> {
+pub(super) struct ClaimsResponse<'a> {
     pub server: ServerInfo,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<Status<'a>>,
@@ -97,12 +97,12 @@ pub fn log(log: &Logger, (account, text, result): &Outcome) {
     }
 }
 
-/// The answer as it is sent.
+/// The reply as it is sent.
 pub fn encode(server: ServerInfo, (account, text, result): &Outcome) -> Vec<u8> {
     let description = result.as_ref().err().map(|error| format!("{text} - {error}"));
     let error = description.as_deref();
     let error = error.map(|description| Failure { account, code: 500, description });
     let data = error.is_none().then_some(Status { account, code: 200, message: text });
     // Serialising a plain structure into memory cannot fail.
-    crate::base::json::to_vec(&Answer { server, data, error }).unwrap_or_default()
+    crate::base::json::to_vec(&ClaimsResponse { server, data, error }).unwrap_or_default()
 }

@@ -1,11 +1,11 @@
-//! Profiles (spec 04 §11), as `go tool pprof` reads them. [`service`] serves them on a port of their
+//! Profiles, as `go tool pprof` reads them. [`service`] serves them on a port of their
 //! own.
 //!
-//! The CPU profile comes from samples ([`sampler`]), which are taken only while it is being made. [`named`] makes
+//! The CPU profile comes from samples ([`sampler`]), which are taken only while it is being made. [`runtime_profiles`] makes
 //! the profiles that are instant snapshots.
 
 mod builder;
-pub mod named;
+pub mod runtime_profiles;
 mod sampler;
 pub mod service;
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Samples a second of processor time.
 pub const FREQUENCY: i64 = 100;
-/// The most frames of a sample; outer frames beyond that are dropped.
+/// The maximum number of frames of a sample; outer frames beyond that are dropped.
 const MAX_FRAMES: usize = 128;
 /// Words of a record: a quarter of an hour of processor time with stacks of 45 frames.
 const RECORD_WORDS: usize = 1 << 22;
@@ -146,7 +146,7 @@ extern "C" fn take_sample(_: c_int, _: *mut siginfo_t, context: *mut c_void) {
     WRITING.fetch_add(1, Ordering::SeqCst);
     // SAFETY: the record is not freed as long as WRITING is not zero.
     if let Some(record) = unsafe { RECORD.load(Ordering::SeqCst).as_ref() } {
-        record.note(interrupted_at(context));
+        record.record(interrupted_at(context));
     }
     WRITING.fetch_sub(1, Ordering::SeqCst);
     Errno::set_raw(errno);
@@ -164,7 +164,7 @@ fn interrupted_at(context: *mut c_void) -> usize {
 }
 
 impl Record {
-    fn note(&self, at: usize) {
+    fn record(&self, at: usize) {
         // SAFETY: `gettid` has no preconditions and is async-signal-safe.
         let thread = unsafe { libc::gettid() };
         if thread == self.own_thread || self.left_out.iter().any(|code| code.contains(&at)) {
@@ -242,8 +242,9 @@ mod tests {
             let sampler = Sampler::start().expect("samples");
             assert!(Sampler::start().is_err(), "one at a time");
             // SAFETY: the record lives as long as the sampler.
-            let noted = || unsafe { (*RECORD.load(Ordering::SeqCst)).next.load(Ordering::Relaxed) };
-            while noted() < 100 {
+            let recorded =
+                || unsafe { (*RECORD.load(Ordering::SeqCst)).next.load(Ordering::Relaxed) };
+            while recorded() < 100 {
                 std::thread::yield_now();
             }
             let samples = sampler.finish();
@@ -265,11 +266,11 @@ mod tests {
             own_thread: 0,
             left_out: vec![5..7, 7..8],
         };
-        record.note(6);
+        record.record(6);
         assert_eq!(record.samples(), Samples::new());
         // There are no frames at this address, so it is one itself.
         for _ in 0..3 {
-            record.note(9);
+            record.record(9);
         }
         let samples: Vec<_> = record.samples().into_iter().collect();
         assert_eq!(samples.len(), 1);

@@ -1,10 +1,10 @@
-//! The profiling port (spec 04 §11): HTTP below `/debug/`, for `go tool pprof` and the like.
+//! The profiling port: HTTP below `/debug/`, for `go tool pprof` and the like.
 //!
 //! A profile takes as long as it is told to, so each connection has a thread of its own while it is
 //! served. Bounds: [`MAX_CONNECTIONS`] connections, [`MAX_SECONDS`] a profile.
 
 use super::CpuProfile;
-use super::named::Named;
+use super::runtime_profiles::Named;
 use crate::base::listen::listen;
 use crate::base::process::errno::error_text;
 use crate::services::monitor::debug;
@@ -26,7 +26,7 @@ const MAX_CONNECTIONS: usize = 8;
 const MAX_SECONDS: u64 = 300;
 /// The length of a profile if nothing is said, in seconds.
 const DEFAULT_SECONDS: u64 = 30;
-/// How long a peer may take to send a request, and to take an answer.
+/// How long a peer may take to send a request, and to take a reply.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a running profile checks for shutdown.
 const TICK: Duration = Duration::from_millis(100);
@@ -133,8 +133,8 @@ fn serve(mut stream: TcpStream, closing: &AtomicBool) -> io::Result<()> {
             let mut out = Vec::new();
             let ends = match event {
                 Event::Request(request) => {
-                    let answer = answer(&request, closing);
-                    answer.encode(&request, SystemTime::now(), &mut out)
+                    let response = respond(&request, closing);
+                    response.encode(&request, SystemTime::now(), &mut out)
                 }
                 Event::Reject(bytes) => {
                     out = bytes;
@@ -149,7 +149,7 @@ fn serve(mut stream: TcpStream, closing: &AtomicBool) -> io::Result<()> {
     }
 }
 
-fn answer(request: &Request, closing: &AtomicBool) -> Response {
+fn respond(request: &Request, closing: &AtomicBool) -> Response {
     match request.path.as_str() {
         "/debug/pprof/" => index(),
         "/debug/pprof/cmdline" => Response::error(Status::Ok, &debug::arguments().join("\0")),

@@ -1,4 +1,4 @@
-//! What is published in the system account (spec 04 §4.1 and §5). Field order is that of the JSON.
+//! What is published in the system account. Field order is that of the JSON.
 
 use crate::base::closed::ClosedState;
 use crate::base::format::Time;

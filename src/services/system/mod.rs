@@ -1,10 +1,10 @@
-//! The system account's events and services (spec 04 §4 to §6).
+//! The system account's events and services.
 //!
 //! * [`events`]: what is published, as JSON structures;
 //! * [`ocsp`]: events about rejected certificates;
-//! * [`others`]: what other servers report;
+//! * [`remote_servers`]: what other servers report;
 //! * [`requests`]: decoding and filtering of requests;
-//! * [`services`]: the answers, most of them the documents of [`crate::services::monitor`];
+//! * [`services`]: the replies, most of them the documents of [`crate::services::monitor`];
 //! * [`stats`]: the server's own statistics, and when they are sent;
 //! * [`thread`]: the thread that owns all of this;
 //! * [`tracing`]: protocol traces of the system client.
@@ -18,7 +18,7 @@
 pub mod events;
 mod heartbeat;
 pub mod ocsp;
-mod others;
+mod remote_servers;
 pub mod requests;
 pub mod services;
 pub mod stats;
@@ -34,7 +34,7 @@ use crate::base::ocsp::certificate::Certificate;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::events::Events;
 use crate::core::internal::{Client, Inbox};
-use crate::core::latency::{Half, Report};
+use crate::core::latency::{PartialLatency, Report};
 use crate::core::peers::{ClientInfo, ClientShared};
 use crate::core::subscription::{Destination, Subscription};
 use crate::services::monitor::accstatz::AccountStat;
@@ -49,14 +49,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, SystemTime};
 
-/// The most events queued for the thread; more are dropped and counted. The thread drains them faster than
+/// The maximum number of events queued for the thread; more are dropped and counted. The thread drains them faster than
 /// connections can come and go, unless it is starved.
 const MAX_WAITING: usize = 1 << 17;
 /// How long a shutdown waits for its announcement to be sent.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
 
 /// An event or task for the system thread.
-pub(crate) enum Order {
+pub(crate) enum Command {
     /// A client was let in.
     Connected(Box<ClientInfo>),
     /// A client connection ended.
@@ -70,7 +70,7 @@ pub(crate) enum Order {
     /// A service was measured.
     Latency(Box<Report>),
     /// One half of a cross-server latency measurement.
-    HalfLatency(Box<Half>),
+    HalfLatency(Box<PartialLatency>),
     /// A leafnode of an account is connected.
     LeafnodeConnected(String),
     /// An account has its first connection.
@@ -89,7 +89,7 @@ pub(crate) enum Order {
 
 /// The result of a profile request.
 pub(crate) struct Profiled {
-    /// Where the answer goes.
+    /// Where the reply goes.
     pub reply: Vec<u8>,
     /// The header of the request.
     pub header: Vec<u8>,
@@ -102,7 +102,7 @@ pub struct System {
     client: Arc<Client>,
     inbox: Arc<Inbox>,
     log: Arc<Logger>,
-    waiting: Mutex<Vec<Order>>,
+    waiting: Mutex<Vec<Command>>,
     /// The number of other servers known.
     others: AtomicUsize,
     dropped: AtomicU64,
@@ -158,7 +158,7 @@ impl System {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn leave(&self, order: Order) {
+    pub(crate) fn leave(&self, command: Command) {
         if self.ended.load(Ordering::Relaxed) {
             return;
         }
@@ -168,7 +168,7 @@ impl System {
                 self.dropped.fetch_add(1, Ordering::Relaxed);
                 return;
             }
-            waiting.push(order);
+            waiting.push(command);
         }
         self.inbox.wake();
     }
@@ -178,12 +178,12 @@ impl System {
         self.waiting.lock().len()
     }
 
-    fn take(&self) -> Vec<Order> {
+    fn take(&self) -> Vec<Command> {
         std::mem::take(&mut *self.waiting.lock())
     }
 
     /// Whether an event on that subject is needed: it has a subscriber other than the system client, or it is traced.
-    pub(crate) fn is_heard(&self, subject: &str) -> bool {
+    pub(crate) fn is_seen(&self, subject: &str) -> bool {
         if tracing::is_traced(&self.log) {
             return true;
         }
@@ -198,19 +198,19 @@ impl System {
 
     /// Broadcasts the server's statistics, after tags, metadata or JetStream have changed.
     pub fn send_stats(&self) {
-        self.leave(Order::Statsz);
+        self.leave(Command::Statsz);
     }
 
     /// Announces lame duck mode.
     pub fn lame_duck(&self) {
-        self.leave(Order::LameDuck);
+        self.leave(Command::LameDuck);
     }
 
     /// Announces the shutdown, and returns when the event has been handed over or the wait times out. No later
     /// events are published.
     pub fn shut_down(&self) {
         let (done, all_done) = mpsc::channel();
-        self.leave(Order::Shutdown(done));
+        self.leave(Command::Shutdown(done));
         self.ended.store(true, Ordering::Relaxed);
         // The thread drops the sender when it is done; the result does not matter.
         let _ = all_done.recv_timeout(SHUTDOWN_WAIT);
@@ -219,22 +219,22 @@ impl System {
 
 impl Events for System {
     fn connected(&self, client: &ClientShared, account: &Account) {
-        if self.is_heard(&events::connect_subject(&account.name)) {
-            self.leave(Order::Connected(Box::new(ClientInfo::of_member(client, account))));
+        if self.is_seen(&events::connect_subject(&account.name)) {
+            self.leave(Command::Connected(Box::new(ClientInfo::of_member(client, account))));
         }
     }
 
     fn disconnected(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
-        if self.is_heard(&events::disconnect_subject(&account.name)) {
+        if self.is_seen(&events::disconnect_subject(&account.name)) {
             let ended = Ended::now(client, account, reason, SystemTime::now());
-            self.leave(Order::Disconnected(Box::new(ended)));
+            self.leave(Command::Disconnected(Box::new(ended)));
         }
     }
 
     fn refused(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
-        if self.is_heard(&events::auth_error_subject(&client.server.info().server_id)) {
+        if self.is_seen(&events::auth_error_subject(&client.server.info().server_id)) {
             let ended = Ended::now(client, account, reason, SystemTime::now());
-            self.leave(Order::AuthError(Box::new(ended)));
+            self.leave(Command::AuthError(Box::new(ended)));
         }
     }
 
@@ -242,7 +242,7 @@ impl Events for System {
         if account.sublist().has_interest(events::ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes()) {
             let state = ClosedState::AuthenticationViolation;
             let ended = Ended::now(client, account, state, SystemTime::now()).because(reason);
-            self.leave(Order::AccountAuthError(Box::new(ended), account.clone()));
+            self.leave(Command::AccountAuthError(Box::new(ended), account.clone()));
         }
     }
 
@@ -251,17 +251,17 @@ impl Events for System {
             return;
         }
         if account.client_count() + account.leafnodes.load(Ordering::Relaxed) == 1 {
-            self.leave(Order::AccountUsed(account.name.clone()));
+            self.leave(Command::AccountUsed(account.name.clone()));
         }
         let subjects = events::connections_subjects(&account.name);
-        if subjects.iter().any(|subject| self.is_heard(subject)) {
-            self.leave(Order::Connections(Box::new(AccountStat::of(account))));
+        if subjects.iter().any(|subject| self.is_seen(subject)) {
+            self.leave(Command::Connections(Box::new(AccountStat::of(account))));
         }
     }
 
     fn leafnode_connected(&self, account: &Account) {
-        if self.is_heard(&events::leafnode_subject(&account.name)) {
-            self.leave(Order::LeafnodeConnected(account.name.clone()));
+        if self.is_seen(&events::leafnode_subject(&account.name)) {
+            self.leave(Command::LeafnodeConnected(account.name.clone()));
         }
     }
 
@@ -270,20 +270,20 @@ impl Events for System {
     }
 
     fn measured(&self, report: Report) {
-        self.leave(Order::Latency(Box::new(report)));
+        self.leave(Command::Latency(Box::new(report)));
     }
 
-    fn half_measured(&self, half: Half) {
-        self.leave(Order::HalfLatency(Box::new(half)));
+    fn half_measured(&self, half: PartialLatency) {
+        self.leave(Command::HalfLatency(Box::new(half)));
     }
 }
 
 impl OcspEvents for System {
     fn ocsp_peer_rejected(&self, kind: &'static str, peer: &Certificate, reason: &str) {
-        self.leave(Order::Ocsp(Box::new(OcspEvent::rejected(kind, peer, reason))));
+        self.leave(Command::Ocsp(Box::new(OcspEvent::rejected(kind, peer, reason))));
     }
 
     fn ocsp_link_invalid(&self, peer: &Certificate, link: &Certificate, reason: &str) {
-        self.leave(Order::Ocsp(Box::new(OcspEvent::invalid(peer, link, reason))));
+        self.leave(Command::Ocsp(Box::new(OcspEvent::invalid(peer, link, reason))));
     }
 }

@@ -1,4 +1,4 @@
-//! System events about certificates that fail the OCSP check (spec 03 §11). Field order is that of the JSON.
+//! System events about certificates that fail the OCSP check. Field order is that of the JSON.
 
 use crate::base::format::Time;
 use crate::base::ocsp::certificate::Certificate;

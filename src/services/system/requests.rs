@@ -1,7 +1,8 @@
-//! Requests in the system account: their options and server filters (spec 04 §6.1).
+//! Requests in the system account: their options and server filters.
 
 use crate::core::server::ServerCore;
-use parser::json_input::{self, INT, Kind, Value};
+use parser::compat::json_read;
+use parser::compat::json_read::{INT, Kind, Value};
 
 /// The options of a request that were given.
 #[derive(Clone, Debug, Default)]
@@ -41,7 +42,7 @@ impl Options {
     /// reference's structure. An empty body has no options.
     ///
     /// # Errors
-    /// The text of the answer.
+    /// The text of the reply.
     pub fn decode(body: &[u8], name: &str, own: &[Field]) -> Result<Options, String> {
         Options::decode_fields(body, name, &[own, &FILTER].concat())
     }
@@ -49,7 +50,7 @@ impl Options {
     /// Decodes a request that has only the server filter.
     ///
     /// # Errors
-    /// The text of the answer.
+    /// The text of the reply.
     pub fn decode_filter(body: &[u8]) -> Result<Options, String> {
         Options::decode_fields(body, "EventFilterOptions", &BARE_FILTER)
     }
@@ -60,7 +61,7 @@ impl Options {
     /// The text for the log.
     pub fn decode_bare(body: &[u8], name: &str, own: &[Field]) -> Result<Options, String> {
         let mut options = Options::default();
-        json_input::decode(body, name, own, &mut |at, value| options.set(own, at, value))
+        json_read::decode(body, name, own, &mut |at, value| options.set(own, at, value))
             .map_err(|e| e.to_string())?;
         Ok(options)
     }

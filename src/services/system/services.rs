@@ -1,11 +1,11 @@
-//! The services of the system account: which subject asks for what, and the answers (spec 04 §6).
+//! The services of the system account: which subject asks for what, and the replies.
 
 use super::Profiled;
 use super::events::{ConnectionsEvent, server_subject};
 use super::requests::{self, Field, Options};
 use super::stats::StatszMessage;
 use super::subscribers;
-use super::thread::Speaker;
+use super::thread::SystemThread;
 use super::tracing;
 use super::user_info::UserInfo;
 use crate::base::closed::ClosedState;
@@ -22,12 +22,12 @@ use crate::services::monitor::accountz::{account_info, accountz};
 use crate::services::monitor::accstatz::{AccountStat, Accstatz};
 use crate::services::monitor::connz::{ConnzOptions, State, connz};
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
-use crate::services::monitor::jsz::{Asked, JszOptions, jsz, jsz_of_account};
+use crate::services::monitor::jsz::{JszOptions, RequestedDetails, jsz, jsz_of_account};
 use crate::services::monitor::parameters::Subscriptions;
 use crate::services::monitor::subsz::{SubszOptions, subsz};
 use crate::services::monitor::{debug, links, queues, raftz, varz};
 use crate::services::operator::updates;
-use crate::services::profile::named::Named;
+use crate::services::profile::runtime_profiles::Named;
 use crate::services::server::ServerServices;
 use data_encoding::BASE64;
 use serde::Serialize;
@@ -218,7 +218,7 @@ enum Outcome {
     Failed { text: String, null: bool },
     /// The body is not a valid request.
     BadRequest(String),
-    /// No answer.
+    /// No reply.
     Silent,
 }
 
@@ -242,7 +242,7 @@ struct Failure<'a> {
     description: &'a str,
 }
 
-/// Puts the parts of an answer together.
+/// Puts the parts of a reply together.
 pub(super) fn envelope(
     server: &ServerInfo,
     data: Option<&[u8]>,
@@ -405,7 +405,7 @@ impl Request<'_> {
             );
         }
         if let Some(reactor) = self.server.reactors.get(client.reactor) {
-            reactor.send(Message::TellLameDuck(client.token()));
+            reactor.send(Message::AnnounceLameDuck(client.token()));
         }
         Outcome::Done
     }
@@ -448,7 +448,7 @@ impl Request<'_> {
             }),
             Service::Jsz => self.with("JszEventOptions", &requests::JSZ, |o| {
                 let leader_only = o.switch("leader_only");
-                match jsz(server, &JszOptions { leader_only, wanted: asked(o).into() }) {
+                match jsz(server, &JszOptions { leader_only, wanted: requested(o).into() }) {
                     // Only the leader answers.
                     Err(_) => Outcome::Silent,
                     Ok(document) => data(&document),
@@ -468,7 +468,7 @@ impl Request<'_> {
             Service::AccountConnz => self.connz(Some(self.account())),
             Service::AccountLeafz => self.leafz(Some(self.account())),
             Service::AccountJsz => self.with("JszEventOptions", &requests::JSZ, |o| {
-                result(jsz_of_account(server, &self.account(), asked(o)))
+                result(jsz_of_account(server, &self.account(), requested(o)))
             }),
             Service::AccountInfo => self.with("AccInfoEventOptions", &[], |_| {
                 let name = self.account();
@@ -477,7 +477,7 @@ impl Request<'_> {
                     None => Err(format!("Account {name} does not exist")),
                 })
             }),
-            // The wildcard also matches the subject of the ping, which has an answer of its own.
+            // The wildcard also matches the subject of the ping, which has a reply of its own.
             Service::AccountStatz if self.account() == "PING" => Outcome::Silent,
             Service::AccountStatz => self.account_statz(Some(self.account())),
             Service::PingStatz => self.account_statz(None),
@@ -528,8 +528,8 @@ impl Request<'_> {
 }
 
 /// The account details that a `JSZ` request asks for.
-fn asked(o: &Options) -> Asked {
-    Asked {
+fn requested(o: &Options) -> RequestedDetails {
+    RequestedDetails {
         account: o.text("account"),
         accounts: o.switch("accounts"),
         streams: o.switch("streams"),
@@ -551,17 +551,17 @@ struct Idz {
 }
 
 /// Dispatches a message to its service.
-pub(super) fn serve(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+pub(super) fn serve(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
     let index = usize::try_from(message.tag()).unwrap_or(usize::MAX);
     let Some(service) = SERVICES.get(index).copied() else { return };
     let request = Request { message, server: speaker.server().clone() };
     match service {
         Service::LeafnodeElsewhere => {}
-        Service::Answer => speaker.answered(message),
-        Service::ConnectionsElsewhere => speaker.told_connections(message),
-        Service::StatsElsewhere => speaker.told_stats(message),
+        Service::Answer => speaker.replied(message),
+        Service::ConnectionsElsewhere => speaker.reported_connections(message),
+        Service::StatsElsewhere => speaker.reported_stats(message),
         Service::Goodbye => speaker.told_goodbye(message),
-        Service::Latency => speaker.told_latency(message),
+        Service::Latency => speaker.reported_latency(message),
         Service::Statsz => serve_statsz(speaker, &request),
         Service::AccountConns => serve_conns(speaker, &request),
         Service::Nsubs => subscribers::serve_nsubs(speaker, message),
@@ -575,17 +575,17 @@ pub(super) fn serve(speaker: &mut Speaker<'_>, message: &Received<'_>) {
         }
         Service::DebugSubscribers => subscribers::serve_debug(speaker, message),
         Service::Profilez => serve_profile(speaker, &request),
-        _ => answer(speaker, message, request.outcome(service)),
+        _ => respond(speaker, message, request.outcome(service)),
     }
 }
 
-/// Sends the answer to a request.
-fn answer(speaker: &mut Speaker<'_>, message: &Received<'_>, outcome: Outcome) {
-    answer_to(speaker, message.reply, message.header, outcome);
+/// Sends the reply to a request.
+fn respond(speaker: &mut SystemThread<'_>, message: &Received<'_>, outcome: Outcome) {
+    response_to(speaker, message.reply, message.header, outcome);
 }
 
-/// Sends the answer to a request of which only reply subject and header were kept.
-fn answer_to(speaker: &mut Speaker<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
+/// Sends the reply to a request of which only reply subject and header were kept.
+fn response_to(speaker: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outcome: Outcome) {
     let encoding = Encoding::of(header);
     let (data, error) = match &outcome {
         Outcome::Silent => return,
@@ -604,7 +604,7 @@ fn answer_to(speaker: &mut Speaker<'_>, reply: &[u8], header: &[u8], outcome: Ou
     speaker.send_with(reply, &header, &body);
 }
 
-fn serve_statsz(speaker: &mut Speaker<'_>, request: &Request<'_>) {
+fn serve_statsz(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
     let message = request.message;
     let broadcast = server_subject(&request.server.info().server_id, "STATSZ");
     let reply = if message.reply.is_empty() {
@@ -625,7 +625,7 @@ fn serve_statsz(speaker: &mut Speaker<'_>, request: &Request<'_>) {
 }
 
 /// The number of an account's connections, without envelope.
-fn serve_conns(speaker: &mut Speaker<'_>, request: &Request<'_>) {
+fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
     let message = request.message;
     let name = request.account();
     let log = &request.server.log;
@@ -637,7 +637,7 @@ fn serve_conns(speaker: &mut Speaker<'_>, request: &Request<'_>) {
                     "SYSTEM - Error unmarshalling account connections request message: {text}"
                 ));
             }
-            Ok(asked) if !asked.is_empty() && asked != name => {
+            Ok(requested) if !requested.is_empty() && requested != name => {
                 return log.errorf(format_args!(
                     "SYSTEM - Error unmarshalled account does not match subject"
                 ));
@@ -656,7 +656,7 @@ fn serve_conns(speaker: &mut Speaker<'_>, request: &Request<'_>) {
 }
 
 /// Refuses a claims update on a server without operators.
-fn serve_claims(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+fn serve_claims(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
     let Some(account) = updates::named(message.subject) else { return };
     let outcome = updates::refused(speaker.server(), &account, message.body);
     updates::log(&speaker.server().log, &outcome);
@@ -682,7 +682,7 @@ impl Profile {
     }
 }
 
-fn serve_profile(speaker: &mut Speaker<'_>, request: &Request<'_>) {
+fn serve_profile(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
     let outcome = request.with("ProfilezEventOptions", &requests::PROFILEZ, |o| {
         let failed = |error: String| data(&Profile { profile: None, error });
         let name = o.text("name");
@@ -702,21 +702,23 @@ fn serve_profile(speaker: &mut Speaker<'_>, request: &Request<'_>) {
                 }
             }
             _ => match Named::parse(&name).map(|named| named.make(o.number("debug"))) {
-                None => failed(format!("Profile {} not found", parser::quote::quoted(&name))),
+                None => {
+                    failed(format!("Profile {} not found", parser::compat::quote::quoted(&name)))
+                }
                 Some(made) => data(&Profile::of(&made)),
             },
         }
     });
-    answer(speaker, request.message, outcome);
+    respond(speaker, request.message, outcome);
 }
 
 /// Answers a request for a profile that was made meanwhile.
-pub(super) fn answer_profile(speaker: &mut Speaker<'_>, done: &Profiled) {
-    answer_to(speaker, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
+pub(super) fn reply_with_profile(speaker: &mut SystemThread<'_>, done: &Profiled) {
+    response_to(speaker, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
 }
 
 /// Builds the body of a `STATSZ` message.
-pub(super) fn stats_body(speaker: &mut Speaker<'_>) -> Vec<u8> {
+pub(super) fn stats_body(speaker: &mut SystemThread<'_>) -> Vec<u8> {
     let stamp = speaker.stamp();
     json::to_vec(&StatszMessage::of(speaker.server(), stamp)).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The server's own statistics, `STATSZ` (spec 04 §5.3), and when they are sent (§4.3, §4.4).
+//! The server's own statistics, `STATSZ`, and when they are sent.
 
 use super::events::Data;
 use crate::base::format::{Time, is_default};

@@ -1,7 +1,7 @@
 //! Subscriber counts for a subject, for debugging clients and for other servers.
 
 use super::requests::{self, Options};
-use super::thread::Speaker;
+use super::thread::SystemThread;
 use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::internal::Received;
@@ -34,12 +34,12 @@ fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> 
     matches.plain().iter().chain(grouped).filter(|s| counts(s)).count()
 }
 
-pub(super) fn serve_debug(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+pub(super) fn serve_debug(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
     if message.kind != Kind::Client {
         return;
     }
-    let asked_by = message.request_info().and_then(requestor);
-    let account = match asked_by {
+    let requested_by_client = message.request_info().and_then(requestor);
+    let account = match requested_by_client {
         Some(name) => speaker.server().account(&name),
         None => speaker.server().system_account().cloned(),
     };
@@ -60,7 +60,7 @@ fn requestor(info: &[u8]) -> Option<String> {
 }
 
 /// Answers another server's request for the local subscriber count.
-pub(super) fn serve_nsubs(speaker: &mut Speaker<'_>, message: &Received<'_>) {
+pub(super) fn serve_nsubs(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
     if message.reply.is_empty() {
         return;
     }

@@ -7,18 +7,18 @@ use super::events::{
     leafnode_subject, server_subject,
 };
 use super::heartbeat::Heartbeat;
-use super::others::Others;
+use super::remote_servers::RemoteServers;
 use super::services;
 use super::stats::Schedule;
 use super::tracing;
-use super::{Order, Profiled, System};
+use super::{Command, Profiled, System};
 use crate::base::identity::nuid::Nuid;
 use crate::base::json;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
 use crate::core::events::{Events, ServerInfo};
 use crate::core::internal::{Context, Interest, Outgoing, Received, Wake};
-use crate::core::latency::{Half, Report};
+use crate::core::latency::{PartialLatency, Report};
 use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
 use crate::services::server::ServerServices;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The state of the system account's thread.
-pub(super) struct Speaker<'a> {
+pub(super) struct SystemThread<'a> {
     server: &'a Arc<ServerServices>,
     context: &'a mut Context,
     system: &'a Arc<System>,
@@ -36,12 +36,12 @@ pub(super) struct Speaker<'a> {
     /// When statistics are due.
     pub schedule: Schedule,
     /// What is known of other servers.
-    pub others: Others,
+    pub others: RemoteServers,
     /// This server has announced lame duck mode.
     leaving: bool,
 }
 
-impl Speaker<'_> {
+impl SystemThread<'_> {
     /// The server.
     pub fn server(&self) -> &Arc<ServerServices> {
         self.server
@@ -111,12 +111,12 @@ impl Speaker<'_> {
             return;
         }
         let subject = server_subject(&self.server().info().server_id, "STATSZ");
-        if self.system.is_heard(&subject) {
+        if self.system.is_seen(&subject) {
             self.send_stats(subject.as_bytes());
         }
     }
 
-    fn tell_connections(&mut self, stat: AccountStat) {
+    fn notify_connections(&mut self, stat: AccountStat) {
         let name = stat.account().to_owned();
         let (id, stamp) = (self.next_id(), self.stamp());
         let mut event = ConnectionsEvent::new(id, stamp, stat);
@@ -128,7 +128,7 @@ impl Speaker<'_> {
         }
     }
 
-    /// Starts a profile of the processor; its answer comes when `duration` has passed.
+    /// Starts a profile of the processor; its reply comes when `duration` has passed.
     ///
     /// # Errors
     /// The system cannot create a thread.
@@ -145,7 +145,7 @@ impl Speaker<'_> {
         let thread = std::thread::Builder::new().name("profile".to_owned());
         thread.spawn(move || {
             let done = Profiled { reply, header, outcome: make() };
-            system.leave(Order::Profiled(Box::new(done)));
+            system.leave(Command::Profiled(Box::new(done)));
         })?;
         Ok(())
     }
@@ -158,24 +158,24 @@ impl Speaker<'_> {
         self.send_in(&account, &origin, subject.as_bytes(), &body);
     }
 
-    fn obey(&mut self, order: Order) {
-        match order {
-            Order::Connected(client) => {
+    fn obey(&mut self, command: Command) {
+        match command {
+            Command::Connected(client) => {
                 let subject = connect_subject(client.account());
                 let event = ConnectEvent::new(self.next_id(), self.stamp(), *client);
                 self.event(&subject, &event);
             }
-            Order::Disconnected(ended) => {
+            Command::Disconnected(ended) => {
                 let subject = disconnect_subject(ended.client.account());
                 let event = DisconnectEvent::ended(self.next_id(), self.stamp(), *ended);
                 self.event(&subject, &event);
             }
-            Order::AuthError(ended) => {
+            Command::AuthError(ended) => {
                 let subject = auth_error_subject(&self.server().info().server_id);
                 let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
                 self.event(&subject, &event);
             }
-            Order::AccountAuthError(ended, account) => {
+            Command::AccountAuthError(ended, account) => {
                 let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
                 // Plain structures in memory always serialise.
                 let body = json::to_vec(&event).unwrap_or_default();
@@ -183,45 +183,45 @@ impl Speaker<'_> {
                 let origin = self.system.client().origin();
                 self.send_in(&account, &origin, subject, &body);
             }
-            Order::Latency(report) => self.publish_latency(*report),
-            Order::HalfLatency(half) => {
+            Command::Latency(report) => self.publish_latency(*report),
+            Command::HalfLatency(half) => {
                 let now = Instant::now();
                 match *half {
-                    Half::Ours(report, reply) => {
+                    PartialLatency::Ours(report, reply) => {
                         if let Some(report) = self.others.halves.ours(report, reply, now) {
                             self.publish_latency(report);
                         }
                     }
-                    Half::Theirs(told) => {
+                    PartialLatency::Theirs(told) => {
                         let id = self.next_id();
                         self.send(&told.subject(), &told.into_json(id));
                     }
                 }
             }
-            Order::LeafnodeConnected(account) => {
+            Command::LeafnodeConnected(account) => {
                 let event = LeafnodeEvent { server: self.stamp(), acc: &account };
                 self.event(&leafnode_subject(&account), &event);
             }
-            Order::AccountUsed(account) => self.ask_for_connections(&account),
-            Order::Connections(stat) => {
+            Command::AccountUsed(account) => self.request_connections(&account),
+            Command::Connections(stat) => {
                 if !self.leaving {
-                    self.tell_connections(*stat);
+                    self.notify_connections(*stat);
                 }
             }
-            Order::Ocsp(event) => {
+            Command::Ocsp(event) => {
                 let subject = server_subject(&self.server().info().server_id, event.subject());
-                if self.system.is_heard(&subject) {
+                if self.system.is_seen(&subject) {
                     let (id, stamp) = (self.next_id(), self.stamp());
                     self.event(&subject, &event.stamped(id, stamp));
                 }
             }
-            Order::Statsz => self.broadcast_stats(),
-            Order::Profiled(done) => services::answer_profile(self, &done),
-            Order::LameDuck => {
+            Command::Statsz => self.broadcast_stats(),
+            Command::Profiled(done) => services::reply_with_profile(self, &done),
+            Command::LameDuck => {
                 self.announce("LAMEDUCK");
                 self.leaving = true;
             }
-            Order::Shutdown(done) => {
+            Command::Shutdown(done) => {
                 self.announce("SHUTDOWN");
                 self.context.publisher.hand_over();
                 drop(done);
@@ -257,13 +257,13 @@ pub(super) fn run(
         let _ = getrandom::fill(bytes);
     };
     let now = Instant::now();
-    let mut speaker = Speaker {
+    let mut speaker = SystemThread {
         server,
         context: &mut context,
         system,
         ids: Nuid::new(Box::new(random)),
         schedule: Schedule::new(now),
-        others: Others::new(now),
+        others: RemoteServers::new(now),
         leaving: false,
     };
     let mut heartbeat = Heartbeat::new(now);
@@ -271,8 +271,8 @@ pub(super) fn run(
         let deadline = speaker.schedule.next().min(heartbeat.next()).min(speaker.others.deadline());
         let wake = speaker.context.wait(Some(deadline));
         // Publish events before answering requests, so that responses do not overtake them.
-        for order in system.take() {
-            speaker.obey(order);
+        for command in system.take() {
+            speaker.obey(command);
         }
         speaker.look_at_messages();
         if wake == Wake::Closed {

@@ -1,4 +1,4 @@
-//! Protocol traces of the system account's internal client, with `trace_verbose` (spec 02 §10.6).
+//! Protocol traces of the system account's internal client, with `trace_verbose`.
 
 use crate::base::logging::Logger;
 use crate::base::logging::trace::{Direction, Operation, Payload};

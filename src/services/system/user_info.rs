@@ -1,4 +1,4 @@
-//! The response to `$SYS.REQ.USER.INFO` (spec 03 §12.5).
+//! The response to `$SYS.REQ.USER.INFO`.
 
 use crate::base::config::options::auth::{Permissions, SubjectPermission};
 use crate::core::peers::ClientShared;
@@ -55,7 +55,7 @@ impl Shown {
     }
 }
 
-/// The answer.
+/// The reply.
 #[derive(Serialize)]
 pub(super) struct UserInfo {
     user: String,

@@ -175,15 +175,15 @@ fn interest_follows_each_kind_of_subject() {
     ];
     for (subject, with, without) in cases {
         list.insert(subject.as_bytes(), 7).unwrap();
-        for asked in with {
-            assert_eq!(matched(&list, asked), [7], "{subject} {asked}");
+        for requested in with {
+            assert_eq!(matched(&list, requested), [7], "{subject} {requested}");
         }
-        for asked in without {
-            assert!(matched(&list, asked).is_empty(), "{subject} {asked}");
+        for requested in without {
+            assert!(matched(&list, requested).is_empty(), "{subject} {requested}");
         }
         list.remove(subject.as_bytes(), &7).unwrap();
-        for asked in with.iter().chain(without) {
-            assert!(matched(&list, asked).is_empty(), "{subject} {asked}");
+        for requested in with.iter().chain(without) {
+            assert!(matched(&list, requested).is_empty(), "{subject} {requested}");
         }
     }
 }

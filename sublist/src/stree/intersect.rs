@@ -1,5 +1,4 @@
-//! Subjects of a tree that are in another tree, or that a subject list has interest in (spec 06,
-//! subject tree rules).
+//! Subjects of a tree that are in another tree, or that a subject list has interest in.
 
 use super::SubjectTree;
 use super::walk::{Filter, NextByte};

@@ -1,4 +1,4 @@
-//! The subject tree: a radix tree from literal subjects to values (spec 06, subject tree rules).
+//! The subject tree: a radix tree from literal subjects to values.
 //!
 //! Stores use it to index which subjects they hold, and to find the entries that match a filter
 //! with wildcards without looking at the others. The tree owns its values and is a plain structure:

@@ -1,4 +1,4 @@
-//! Filters with wildcards as the subject tree reads them (spec 06, subject tree rules).
+//! Filters with wildcards as the subject tree reads them.
 //!
 //! A filter is cut into literal runs and wildcards. `*` and `>` are wildcards only when they are a whole token, `>`
 //! only as the last one; everywhere else they are ordinary bytes.

@@ -1,4 +1,4 @@
-//! Subject transform errors, with the reference's texts (spec 03 §15.2).
+//! Subject transform errors, with the reference's texts.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The mapping functions of a transform's destination: parsing and applying them (spec 03 §15.2).
+//! The mapping functions of a transform's destination: parsing and applying them.
 
 use super::error::{DestinationFault, TransformError};
 use crate::subject::TOKEN_SEPARATOR;

@@ -1,5 +1,5 @@
 //! Account mappings: one source, several destinations with weights, some of them for one cluster
-//! only (spec 03 §15.1).
+//! only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

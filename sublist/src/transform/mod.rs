@@ -1,5 +1,4 @@
-//! Subject transforms: from a subject that matches a source to a destination made of its tokens
-//! (spec 03 §15.2), and the weighted mappings of an account built on them (spec 03 §15.1).
+//! Subject transforms: from a subject that matches a source to a destination made of its tokens, and the weighted mappings of an account built on them.
 //!
 //! A transform is checked and resolved when it is made; applying it touches no state,
 //! and writes into a buffer of the caller. Randomness comes from the caller: a source of 32 uniformly

@@ -1,17 +1,17 @@
-//! Answers of the service that let nobody in, each with its reason (spec 03 §26.4).
+//! Answers of the service that let nobody in, each with its reason.
 
-use super::{AUTH, Asked, Service, now, refused_by};
-use crate::realm::{Realm, Tenant};
-use crate::support::{Server, Wire};
+use super::{AUTH, CalloutRequest, Service, now, refused_by};
 use crate::{accepted, login};
 use nats_server::base::jwt::account::Scope;
 use nats_server::base::jwt::user::TimeRange;
 use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
 use nkeys::{KeyPair, XKey};
+use support::realm::{Realm, Tenant};
+use support::{Server, Wire};
 
 /// A user as the service of a configured server makes it: of the account APP.
-fn user_of(asked: &Asked) -> UserClaims {
-    let mut claims = UserClaims::new(&asked.request.user_nkey);
+fn user_of(requested: &CalloutRequest) -> UserClaims {
+    let mut claims = UserClaims::new(&requested.request.user_nkey);
     claims.base.audience = "APP".to_owned();
     claims
 }
@@ -65,11 +65,11 @@ fn each_answer_that_is_not_good_enough_has_its_reason() {
     ];
     for (edit, reason) in responses {
         let mut user = login(&server, r#""user":"joe""#);
-        let asked = service.next();
-        let jwt = user_of(&asked).encode(&service.issuer, now()).expect("claims");
-        let mut response = AuthorizationResponse { jwt, ..service.response(&asked) };
+        let requested = service.next();
+        let jwt = user_of(&requested).encode(&service.issuer, now()).expect("claims");
+        let mut response = AuthorizationResponse { jwt, ..service.response(&requested) };
         edit(&mut response);
-        service.answer(&asked, &response);
+        service.respond(&requested, &response);
         expect_refusal(&server, &mut events, &mut user, reason);
     }
     type EditUser<'a> = &'a dyn Fn(&mut UserClaims);
@@ -97,22 +97,22 @@ fn each_answer_that_is_not_good_enough_has_its_reason() {
     ];
     for (edit, reason) in users {
         let mut user = login(&server, r#""user":"joe""#);
-        let asked = service.next();
-        service.grant(&asked, |claims| {
-            *claims = user_of(&asked);
+        let requested = service.next();
+        service.grant(&requested, |claims| {
+            *claims = user_of(&requested);
             edit(claims);
         });
         expect_refusal(&server, &mut events, &mut user, reason);
     }
     let mut user = login(&server, r#""user":"joe""#);
-    let asked = service.next();
-    let jwt = user_of(&asked).encode(&stranger, now()).expect("claims");
-    service.answer(&asked, &AuthorizationResponse { jwt, ..service.response(&asked) });
+    let requested = service.next();
+    let jwt = user_of(&requested).encode(&stranger, now()).expect("claims");
+    service.respond(&requested, &AuthorizationResponse { jwt, ..service.response(&requested) });
     let reason = "Wrong issuer for auth callout response on account \"AUTH\", expected \"A";
     expect_refusal(&server, &mut events, &mut user, reason);
     let mut user = login(&server, r#""user":"joe""#);
-    let asked = service.next();
-    service.grant(&asked, |claims| claims.base.audience = "FULL".to_owned());
+    let requested = service.next();
+    service.grant(&requested, |claims| claims.base.audience = "FULL".to_owned());
     user.expect_error("maximum account active connections exceeded");
 }
 
@@ -142,8 +142,8 @@ fn answers_that_cannot_be_opened_are_refused() {
         (&[b"xkv1".to_vec(), vec![7; 100]].concat(), "nkeys: could not decrypt input"),
     ] {
         let mut user = login(&server, "");
-        let asked = service.next();
-        service.send(&asked, body);
+        let requested = service.next();
+        service.send(&requested, body);
         refused_by(&mut user);
         let text = "Error decrypting auth callout response on account \"AUTH\": ";
         server.wait_for_log(&format!("{text}{error}"));
@@ -175,13 +175,13 @@ fn keys_that_sign_for_no_account_let_nobody_in() {
     let mut service = Service { wire, issuer, xkey: None };
     let sentinel = auth.user_with(|claims| claims.user.bearer_token = true).jwt;
     let members = format!(r#""jwt":"{sentinel}","auth_token":"secret""#);
-    let unlimited = |asked: &Asked| UserClaims::new(&asked.request.user_nkey);
-    let empty = |asked: &Asked| {
+    let unlimited = |requested: &CalloutRequest| UserClaims::new(&requested.request.user_nkey);
+    let empty = |requested: &CalloutRequest| {
         let mut claims = UserClaims::default();
-        claims.base.subject.clone_from(&asked.request.user_nkey);
+        claims.base.subject.clone_from(&requested.request.user_nkey);
         claims
     };
-    type Make<'a> = &'a dyn Fn(&Asked) -> UserClaims;
+    type Make<'a> = &'a dyn Fn(&CalloutRequest) -> UserClaims;
     let rows: [(&KeyPair, Make<'_>, &str); 4] = [
         (&stranger, &unlimited, "User JWT issuer \"A"),
         (
@@ -194,11 +194,11 @@ fn keys_that_sign_for_no_account_let_nobody_in() {
     ];
     for (signer, claims, reason) in rows {
         let mut user = login(&server, &members);
-        let asked = service.next();
-        let mut claims = claims(&asked);
+        let requested = service.next();
+        let mut claims = claims(&requested);
         claims.issuer_account = app.id();
         let jwt = claims.encode(signer, now()).expect("claims");
-        service.answer(&asked, &AuthorizationResponse { jwt, ..service.response(&asked) });
+        service.respond(&requested, &AuthorizationResponse { jwt, ..service.response(&requested) });
         if reason.is_empty() {
             assert_eq!(user.until_pong(), Vec::<String>::new());
         } else {
@@ -206,13 +206,13 @@ fn keys_that_sign_for_no_account_let_nobody_in() {
             server.wait_for_log(reason);
         }
     }
-    // The answer itself must come from the account, too.
+    // The reply itself must come from the account, too.
     let mut user = login(&server, &members);
-    let asked = service.next();
-    let jwt = unlimited(&asked).encode(&service.issuer, now()).expect("claims");
-    let response = AuthorizationResponse { jwt, ..service.response(&asked) };
+    let requested = service.next();
+    let jwt = unlimited(&requested).encode(&service.issuer, now()).expect("claims");
+    let response = AuthorizationResponse { jwt, ..service.response(&requested) };
     let token = response.encode(&stranger, now()).expect("claims");
-    service.send(&asked, token.as_bytes());
+    service.send(&requested, token.as_bytes());
     refused_by(&mut user);
     server.wait_for_log("Auth callout signing key is unknown");
 }

@@ -1,8 +1,6 @@
-//! What becomes of users about whom the service decides, with claims and without (spec 03 §26).
+//! What becomes of users about whom the service decides, with claims and without.
 
-use super::{AUTH, Asked, Service, now, refused_by};
-use crate::realm::{Credentials, Realm, Tenant};
-use crate::support::{Server, Wire};
+use super::{AUTH, CalloutRequest, Service, now, refused_by};
 use crate::{accepted, login};
 use data_encoding::BASE64URL_NOPAD;
 use nats_server::base::jwt::account::Scope;
@@ -10,6 +8,8 @@ use nats_server::base::jwt::user::Responses;
 use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
 use nkeys::{KeyPair, XKey};
 use std::collections::BTreeMap;
+use support::realm::{Credentials, Realm, Tenant};
+use support::{Server, Wire};
 
 /// An operator's server, whose account AUTH has the service for users of TEST.
 struct World {
@@ -47,27 +47,27 @@ impl World {
         let members =
             format!(r#""jwt":"{sentinel}","auth_token":"{secret}","headers":true,"protocol":1"#);
         let mut wire = login(&self.server, &members);
-        wire.answer_pings();
+        wire.reply_to_pings();
         wire
     }
 
     /// The service puts who asked into TEST.
-    fn grant(&mut self, asked: &Asked) {
-        let claims = UserClaims::new(&asked.request.user_nkey);
+    fn grant(&mut self, requested: &CalloutRequest) {
+        let claims = UserClaims::new(&requested.request.user_nkey);
         let jwt = claims.encode(&self.app.key, now()).expect("claims");
-        let response = AuthorizationResponse { jwt, ..self.service.response(asked) };
-        self.service.answer(asked, &response);
+        let response = AuthorizationResponse { jwt, ..self.service.response(requested) };
+        self.service.respond(requested, &response);
     }
 
     /// A user of TEST by the service's grace, and its key.
     fn user(&mut self) -> (Wire, String) {
         let mut wire = self.login("secret");
-        let asked = self.service.next();
-        assert_eq!(asked.request.connect_opts.auth_token, "secret");
-        self.grant(&asked);
+        let requested = self.service.next();
+        assert_eq!(requested.request.connect_opts.auth_token, "secret");
+        self.grant(&requested);
         assert_eq!(wire.until_pong(), Vec::<String>::new());
         assert_eq!(wire.info["remote_account"], self.app.id());
-        (wire, asked.request.user_nkey)
+        (wire, requested.request.user_nkey)
     }
 }
 
@@ -75,9 +75,9 @@ impl World {
 fn user_info(wire: &mut Wire) -> serde_json::Value {
     wire.send("SUB _INBOX.info 99\r\nPUB $SYS.REQ.USER.INFO _INBOX.info 0\r\n\r\n");
     let (_, body) = wire.message();
-    let answer: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
+    let response: serde_json::Value = serde_json::from_slice(&body).expect("JSON");
     wire.send("UNSUB 99\r\n");
-    answer["data"].clone()
+    response["data"].clone()
 }
 
 #[test]
@@ -88,12 +88,12 @@ fn claims_name_the_key_that_requests_are_sealed_with() {
     });
     world.service.xkey = Some(key);
     world.user();
-    // An answer in the clear is good enough.
+    // A reply in the clear is good enough.
     let mut wire = world.login("secret");
-    let asked = world.service.next();
-    assert_eq!(asked.server_xkey.as_deref(), Some(asked.request.server_id.xkey.as_str()));
+    let requested = world.service.next();
+    assert_eq!(requested.server_xkey.as_deref(), Some(requested.request.server_id.xkey.as_str()));
     world.service.xkey = None;
-    world.grant(&asked);
+    world.grant(&requested);
     assert_eq!(wire.until_pong(), Vec::<String>::new());
 }
 
@@ -109,12 +109,12 @@ fn others_are_told_of_the_token_that_a_user_came_with() {
         world.auth.user_with(named).jwt
     };
     let mut wire = world.login("secret");
-    let asked = world.service.next();
-    let mut claims = UserClaims::new(&asked.request.user_nkey);
+    let requested = world.service.next();
+    let mut claims = UserClaims::new(&requested.request.user_nkey);
     claims.base.name = "joe".to_owned();
     let jwt = claims.encode(&world.app.key, now()).expect("claims");
-    let response = AuthorizationResponse { jwt, ..world.service.response(&asked) };
-    world.service.answer(&asked, &response);
+    let response = AuthorizationResponse { jwt, ..world.service.response(&requested) };
+    world.service.respond(&requested, &response);
     assert_eq!(wire.until_pong(), Vec::<String>::new());
     let info = user_info(&mut wire);
     assert_eq!((&info["user"], &info["user_name"]), (&"joe".into(), &"sentinel".into()), "{info}");
@@ -125,12 +125,12 @@ fn others_are_told_of_the_token_that_a_user_came_with() {
 fn who_is_not_let_in_is_told_no_more_than_that() {
     let mut world = world(|_, _| {});
     let mut wire = world.login("x");
-    let asked = world.service.next();
-    world.service.send(&asked, b"");
+    let requested = world.service.next();
+    world.service.send(&requested, b"");
     refused_by(&mut wire);
     let mut wire = world.login("x");
-    let asked = world.service.next();
-    world.service.refuse(&asked, "not today");
+    let requested = world.service.next();
+    world.service.refuse(&requested, "not today");
     refused_by(&mut wire);
 }
 
@@ -257,10 +257,10 @@ fn a_scoped_key_may_sign_for_the_service() {
         let anybody = KeyPair::new_user().public_key();
         world.sentinel = scoped(&anybody, &world.auth, &sentinel_signer);
         let mut wire = world.login("secret");
-        let asked = world.service.next();
-        let jwt = scoped(&asked.request.user_nkey, &world.app, &signer);
-        let response = AuthorizationResponse { jwt, ..world.service.response(&asked) };
-        world.service.answer(&asked, &response);
+        let requested = world.service.next();
+        let jwt = scoped(&requested.request.user_nkey, &world.app, &signer);
+        let response = AuthorizationResponse { jwt, ..world.service.response(&requested) };
+        world.service.respond(&requested, &response);
         assert_eq!(wire.until_pong(), Vec::<String>::new());
         assert_eq!(wire.info["max_payload"], 1 << 20, "limits of the scope are not applied");
         let info = user_info(&mut wire);
@@ -303,7 +303,7 @@ fn users_of_the_service_come_and_go_in_their_accounts() {
     let server = configured(&issuer, accounts, "auth, admin");
     let mut service = Service::new(&server, issuer, AUTH);
     let mut events = accepted(&server, r#""user":"admin","pass":"s","protocol":1"#);
-    events.answer_pings();
+    events.reply_to_pings();
     events.send("SUB $SYS.ACCOUNT.*.CONNECT 1\r\nSUB $SYS.ACCOUNT.*.DISCONNECT 2\r\n");
     events.send("SUB $SYS.SERVER.ACCOUNT.*.CONNS 3\r\nSUB $SYS.ACCOUNT.*.SERVER.CONNS 4\r\n");
     events.expect_nothing();
@@ -322,8 +322,8 @@ fn users_of_the_service_come_and_go_in_their_accounts() {
             found
         };
         let mut wire = login(&server, &format!(r#""user":"{user}","pass":"x""#));
-        let asked = service.next();
-        service.grant(&asked, |claims| claims.base.audience = account.to_owned());
+        let requested = service.next();
+        service.grant(&requested, |claims| claims.base.audience = account.to_owned());
         assert_eq!(wire.until_pong(), Vec::<String>::new());
         let came = three();
         assert_eq!(came["1"]["client"]["user"], user);
@@ -351,8 +351,8 @@ fn a_user_that_needs_a_proxy_needs_it_whatever_the_service_says() {
     events.send("SUB $SYS.ACCOUNT.CLIENT.AUTH.ERR 1\r\n");
     events.expect_nothing();
     let mut wire = login(&server, r#""user":"proxy","pass":"pw""#);
-    let asked = service.next();
-    service.grant(&asked, |claims| claims.base.audience = "APP".to_owned());
+    let requested = service.next();
+    service.grant(&requested, |claims| claims.base.audience = "APP".to_owned());
     refused_by(&mut wire);
     let event: serde_json::Value = serde_json::from_slice(&events.message().1).expect("JSON");
     assert_eq!(event["reason"], "Proxy connection required", "{event}");
@@ -373,12 +373,12 @@ fn the_service_sees_the_signature_of_a_user_with_a_key() {
     let nonce = wire.info["nonce"].as_str().expect("a nonce").to_owned();
     let signature = BASE64URL_NOPAD.encode(&user.sign(nonce.as_bytes()).expect("signs"));
     wire.send(crate::connect_line(&format!(r#""nkey":"{id}","sig":"{signature}""#)));
-    let asked = service.next();
-    assert_eq!(asked.request.client_info.nonce, nonce);
-    assert_eq!(asked.request.connect_opts.sig, signature);
-    service.grant(&asked, |claims| claims.base.audience = "$G".to_owned());
+    let requested = service.next();
+    assert_eq!(requested.request.client_info.nonce, nonce);
+    assert_eq!(requested.request.connect_opts.sig, signature);
+    service.grant(&requested, |claims| claims.base.audience = "$G".to_owned());
     assert_eq!(wire.until_pong(), Vec::<String>::new());
-    wire.answer_pings();
+    wire.reply_to_pings();
     let info = user_info(&mut wire);
     assert_eq!((&info["user"], &info["account"]), (&id.into(), &"$G".into()), "{info}");
     let denied = serde_json::json!(["$SYS.REQ.USER.AUTH"]);
@@ -393,8 +393,8 @@ fn naming_a_user_of_the_service_keeps_nobody_from_it() {
     let server = configured(&issuer, "APP { users = [ {user: app, password: pw} ] }", "auth");
     let mut service = Service::new(&server, issuer, AUTH);
     let mut wire = login(&server, r#""user":"app","pass":"pw","nkey":"auth""#);
-    let asked = service.next();
-    service.refuse(&asked, "no");
+    let requested = service.next();
+    service.refuse(&requested, "no");
     refused_by(&mut wire);
 
     let mut world = world(|_, _| {});
@@ -403,8 +403,8 @@ fn naming_a_user_of_the_service_keeps_nobody_from_it() {
     for member in ["nkey", "user"] {
         let members = format!(r#""jwt":"{sentinel}","{member}":"{service_user}""#);
         let mut wire = login(&world.server, &members);
-        let asked = world.service.next();
-        world.service.refuse(&asked, "no");
+        let requested = world.service.next();
+        world.service.refuse(&requested, "no");
         refused_by(&mut wire);
     }
 }
@@ -426,9 +426,9 @@ fn a_reload_leaves_the_users_of_the_service_alone() {
     let mut service = Service::new(&server, service_key, AUTH);
     let mut users = ["joseph", ""].map(|name| {
         let mut wire = login(&server, r#""user":"joe","pass":"secret""#);
-        wire.answer_pings();
-        let asked = service.next();
-        service.grant(&asked, |claims| {
+        wire.reply_to_pings();
+        let requested = service.next();
+        service.grant(&requested, |claims| {
             claims.base.audience = "APP".to_owned();
             claims.base.name = name.to_owned();
             claims.user.permissions.publish.deny = Some(vec!["no".to_owned()]);
@@ -450,7 +450,7 @@ fn a_reload_leaves_the_users_of_the_service_alone() {
     }
 }
 
-/// Whoever may answer is looked up when the answer comes: the reference takes it from the key that was
+/// Whoever may answer is looked up when the reply comes: the reference takes it from the key that was
 /// there when the login began.
 #[test]
 fn a_key_that_is_replaced_answers_for_no_login_under_way() {

@@ -1,9 +1,9 @@
-//! What a directory keeps of the claims that are sent to a server (spec 03 §22.4).
+//! What a directory keeps of the claims that are sent to a server.
 
 use super::{Realm, Tenant, full, now};
-use crate::support::Server;
 use nats_server::base::jwt::Base;
 use nkeys::KeyPair;
+use support::Server;
 
 fn start(realm: &Realm) -> Server {
     let config = full(realm, "allow_delete: true");
@@ -23,8 +23,8 @@ fn claims_about_a_path_write_no_file() {
             let base = Base { subject: subject.to_owned(), ..Base::default() };
             let body = serde_json::json!({ "type": "account", "version": 2 });
             let token = nats_server::base::jwt::encode(&base, &body, key, now()).expect("claims");
-            let answer = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
-            assert_eq!(answer["error"]["code"], 500, "{answer}");
+            let response = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
+            assert_eq!(response["error"]["code"], 500, "{response}");
         }
     }
     assert!(!server.path("x.jwt").exists());
@@ -44,9 +44,9 @@ fn claims_of_a_foreign_operator_do_not_replace_good_ones() {
     let foreign = Realm::new().token(&a);
     let of_a = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", a.id());
     for subject in ["$SYS.REQ.CLAIMS.UPDATE", &of_a] {
-        let answer = admin.ask_json(subject, &foreign);
+        let response = admin.ask_json(subject, &foreign);
         let text = "jwt update resulted in error - account validation failed";
-        assert_eq!(answer["error"]["description"], text, "{answer}");
+        assert_eq!(response["error"]["description"], text, "{response}");
     }
     assert_eq!(std::fs::read_to_string(&file).expect("a file"), good);
     a.user().accepted(&server);
@@ -61,14 +61,14 @@ fn a_deleted_account_comes_back_with_the_same_claims() {
     let mut admin = realm.admin(&server);
     let token = realm.token(&a);
     for _ in 0..2 {
-        let answer = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
-        assert_eq!(answer["data"]["message"], "jwt updated", "{answer}");
+        let response = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
+        assert_eq!(response["data"]["message"], "jwt updated", "{response}");
         let mut user = a.user().accepted(&server);
         let base = Base { subject: realm.operator.public_key(), ..Base::default() };
         let body = serde_json::json!({ "accounts": [a.id()] });
         let delete = nats_server::base::jwt::encode(&base, &body, &realm.operator, now());
-        let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &delete.expect("claims"));
-        assert_eq!(answer["data"]["message"], "deleted 1 accounts", "{answer}");
+        let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &delete.expect("claims"));
+        assert_eq!(response["data"]["message"], "deleted 1 accounts", "{response}");
         user.expect_error("Account Authentication Expired");
         user.expect_close();
         a.user().refused(&server);

@@ -1,12 +1,11 @@
-//! Claims that an account server brings and this one does not take, each with its reason (spec 03
-//! §21).
+//! Claims that an account server brings and this one does not take, each with its reason.
 
-use crate::realm::{Admin, Realm, Tenant, now};
-use crate::support::Server;
 use data_encoding::BASE64URL_NOPAD;
 use nats_server::base::jwt::{ActivationClaims, Share};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
+use support::Server;
+use support::realm::{Admin, Realm, Tenant, now};
 
 const HEADER: &str = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
 
@@ -48,22 +47,23 @@ impl World {
     }
 
     /// What the server answers to these claims.
-    fn answer(&mut self, header: &str, claims: &Value, key: &KeyPair) -> String {
-        self.answer_to(&token(header, claims, key))
+    fn respond(&mut self, header: &str, claims: &Value, key: &KeyPair) -> String {
+        self.response_to(&token(header, claims, key))
     }
 
-    fn answer_to(&mut self, token: &str) -> String {
-        let answer = self.admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", token);
-        let text = answer["error"]["description"].as_str().or(answer["data"]["message"].as_str());
+    fn response_to(&mut self, token: &str) -> String {
+        let response = self.admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", token);
+        let text =
+            response["error"]["description"].as_str().or(response["data"]["message"].as_str());
         text.expect("text").to_owned()
     }
 
-    /// The answer to good claims with another member in the particular part.
-    fn answer_with(&mut self, member: &str, value: Value) -> String {
+    /// The reply to good claims with another member in the particular part.
+    fn respond_with(&mut self, member: &str, value: Value) -> String {
         let mut claims = self.claims();
         claims["nats"][member] = value;
         let key = KeyPair::from_seed(&self.realm.operator.seed().expect("a seed")).expect("a key");
-        self.answer(HEADER, &claims, &key)
+        self.respond(HEADER, &claims, &key)
     }
 }
 
@@ -73,7 +73,7 @@ fn what_is_no_token_of_an_account_is_refused() {
     let operator =
         KeyPair::from_seed(&world.realm.operator.seed().expect("a seed")).expect("a key");
     let good = world.claims();
-    assert_eq!(world.answer(HEADER, &good, &operator), "jwt updated");
+    assert_eq!(world.respond(HEADER, &good, &operator), "jwt updated");
     let with = |member: &str, value: Value| {
         let mut claims = good.clone();
         claims["nats"][member] = value;
@@ -99,12 +99,12 @@ fn what_is_no_token_of_an_account_is_refused() {
         (HEADER, &issued_by_account, &account, "unable to validate expected prefixes - "),
     ];
     for (header, claims, key, reason) in rows {
-        let answer = world.answer(header, claims, key);
+        let response = world.respond(header, claims, key);
         let prefix = "jwt update resulted in error - ";
-        assert!(answer.starts_with(&format!("{prefix}{reason}")), "{reason:?}: {answer}");
+        assert!(response.starts_with(&format!("{prefix}{reason}")), "{reason:?}: {response}");
     }
-    let answer = world.answer_to(&"x".repeat((1 << 20) + 1));
-    assert!(answer.ends_with("size 1048577 exceeds maximum of 1048576 bytes: token too large"));
+    let response = world.response_to(&"x".repeat((1 << 20) + 1));
+    assert!(response.ends_with("size 1048577 exceeds maximum of 1048576 bytes: token too large"));
 }
 
 #[test]
@@ -112,30 +112,30 @@ fn activations_for_something_else_are_refused() {
     let mut world = World::new();
     let (exporter, me) = (KeyPair::new_account(), world.tenant.id());
     let (other, from) = (KeyPair::new_account(), exporter.public_key());
-    let mut answer = |signer: &KeyPair, importer: &str, subject: &str, share: Share| {
+    let mut respond = |signer: &KeyPair, importer: &str, subject: &str, share: Share| {
         let mut claims =
             ActivationClaims { subject: subject.to_owned(), share, ..ActivationClaims::default() };
         claims.base.subject = importer.to_owned();
         let token = claims.encode(signer, now()).expect("claims");
         let import = json!({"subject": "a.b", "account": from, "type": "stream", "token": token});
-        world.answer_with("imports", json!([import]))
+        world.respond_with("imports", json!([import]))
     };
-    assert_eq!(answer(&exporter, &me, "a.*", Share::Stream), "jwt updated");
+    assert_eq!(respond(&exporter, &me, "a.*", Share::Stream), "jwt updated");
     for (given, reason) in [
         (
-            answer(&other, &me, "a.*", Share::Stream),
+            respond(&other, &me, "a.*", Share::Stream),
             "activation token doesn't match account for import \"a.b\"",
         ),
         (
-            answer(&exporter, &other.public_key(), "a.*", Share::Stream),
+            respond(&exporter, &other.public_key(), "a.*", Share::Stream),
             "activation token doesn't match account it is being included in, \"a.b\"",
         ),
         (
-            answer(&exporter, &me, "a.*", Share::Service),
+            respond(&exporter, &me, "a.*", Share::Service),
             "mismatch between token import type service and type of import stream",
         ),
         (
-            answer(&exporter, &me, "b.*", Share::Stream),
+            respond(&exporter, &me, "b.*", Share::Stream),
             "activation token import subject \"b.*\" doesn't match import \"a.b\"",
         ),
     ] {
@@ -153,14 +153,14 @@ fn a_cache_names_itself_in_its_refusals() {
     ));
     let _user = a.user().accepted(&server);
     let mut admin = realm.admin(&server);
-    let mut answer = |token: &str| {
-        let answer = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", token);
-        answer["error"]["description"].as_str().expect("an error").to_owned()
+    let mut respond = |token: &str| {
+        let response = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", token);
+        response["error"]["description"].as_str().expect("an error").to_owned()
     };
-    assert_eq!(answer("x"), "jwt update cache resulted in error - expected 3 chunks");
+    assert_eq!(respond("x"), "jwt update cache resulted in error - expected 3 chunks");
     a.claims.account.cluster_traffic = "x".to_owned();
     assert_eq!(
-        answer(&realm.token(&a)),
+        respond(&realm.token(&a)),
         "jwt update cache validation failed - validation errors: [unknown cluster traffic option: \
          \"x\"]"
     );
@@ -178,10 +178,10 @@ fn accounts_are_deleted_on_the_operators_word_alone() {
         let mut world = World::with(more);
         let claims =
             json!({"iss": me, "sub": subject, "iat": now(), "nats": {"accounts": [account]}});
-        let answer =
+        let response =
             world.admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token(HEADER, &claims, &stranger));
         let text = format!("delete accounts request by {subject} failed - {reason}");
-        assert_eq!(answer["error"]["description"], text);
+        assert_eq!(response["error"]["description"], text);
     }
 }
 
@@ -387,9 +387,9 @@ fn claims_that_contradict_themselves_are_refused() {
         ),
     ];
     for (member, value, reason) in rows {
-        let answer = world.answer_with(member, value);
-        assert!(answer.starts_with("jwt validation failed - validation errors: ["), "{answer}");
-        assert!(answer.contains(reason), "{reason}: {answer}");
+        let response = world.respond_with(member, value);
+        assert!(response.starts_with("jwt validation failed - validation errors: ["), "{response}");
+        assert!(response.contains(reason), "{reason}: {response}");
     }
     for (limit, member, value, reason) in [
         ("imports", "imports", import(json!({})), "the account contains more imports than allowed"),
@@ -411,8 +411,8 @@ fn claims_that_contradict_themselves_are_refused() {
         claims["nats"]["limits"][limit] = 0.into();
         claims["nats"][member] = value;
         let key = KeyPair::from_seed(&world.realm.operator.seed().expect("a seed")).expect("a key");
-        let answer = world.answer(HEADER, &claims, &key);
-        assert!(answer.contains(reason), "{reason}: {answer}");
+        let response = world.respond(HEADER, &claims, &key);
+        assert!(response.contains(reason), "{reason}: {response}");
     }
-    assert_eq!(world.answer_with("description", json!("good")), "jwt updated");
+    assert_eq!(world.respond_with("description", json!("good")), "jwt updated");
 }

@@ -1,25 +1,25 @@
-//! Claims that come from a server or a directory, or do not come (spec 03 §22.3 and §22.4).
+//! Claims that come from a server or a directory, or do not come.
 
 use super::{Realm, Tenant, full, now};
-use crate::certificates::Authority;
-use crate::support::{Server, wait_until};
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::server::WebPkiClientVerifier;
 use eventloop::rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use nats_server::base::jwt::Share;
-use nats_server::base::jwt::shares::{Export, Import};
+use nats_server::base::jwt::import_export::{Export, Import};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+use support::certificates::Authority;
+use support::{Server, wait_until};
 
 /// What a server of claims has, and what it was asked for.
 #[derive(Default)]
 struct Known {
-    /// Claims by account; those of no account are the answer to who asks whether anybody is here.
-    answers: BTreeMap<String, String>,
-    asked: Vec<String>,
+    /// Claims by account; those of no account are the reply to who asks whether anybody is here.
+    responses: BTreeMap<String, String>,
+    requested: Vec<String>,
     /// Who is kept waiting.
     waiting: Vec<TcpStream>,
 }
@@ -84,20 +84,20 @@ impl Source {
     }
 
     fn set(&self, account: &str, token: &str) {
-        self.known.lock().unwrap().answers.insert(account.to_owned(), token.to_owned());
+        self.known.lock().unwrap().responses.insert(account.to_owned(), token.to_owned());
     }
 
     fn forget(&self, account: &str) {
-        self.known.lock().unwrap().answers.remove(account);
+        self.known.lock().unwrap().responses.remove(account);
     }
 
     /// How often it was asked for these claims.
-    fn asked(&self, account: &str) -> usize {
-        self.known.lock().unwrap().asked.iter().filter(|a| *a == account).count()
+    fn requested(&self, account: &str) -> usize {
+        self.known.lock().unwrap().requested.iter().filter(|a| *a == account).count()
     }
 
     fn total(&self) -> usize {
-        self.known.lock().unwrap().asked.len()
+        self.known.lock().unwrap().requested.len()
     }
 
     fn config(&self, realm: &Realm) -> String {
@@ -123,18 +123,18 @@ fn serve(stream: &mut (impl Read + Write), known: &Mutex<Known>) -> Served {
     let text = String::from_utf8_lossy(&request);
     let path = text.split(' ').nth(1).unwrap_or_default();
     let account = path.strip_prefix("/A/").unwrap_or("no path of ours").to_owned();
-    let answer = {
+    let response = {
         let mut known = known.lock().unwrap();
-        let answer = known.answers.get(&account).cloned();
-        known.asked.push(account);
-        answer
+        let response = known.responses.get(&account).cloned();
+        known.requested.push(account);
+        response
     };
-    let answer = match answer.as_deref() {
+    let response = match response.as_deref() {
         Some("?") => return Served::Waits,
         Some(body) => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()),
         None => "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".to_owned(),
     };
-    let _ = stream.write_all(answer.as_bytes());
+    let _ = stream.write_all(response.as_bytes());
     Served::Done
 }
 
@@ -179,7 +179,7 @@ fn a_reload_changes_whom_claims_come_from_and_how() {
     let another = Source::start(&realm, &[&c]);
     assert_eq!(server.reload(&another.config(&realm)), Ok(()));
     c.user().accepted(&server);
-    assert_eq!(another.asked(&c.id()), 1);
+    assert_eq!(another.requested(&c.id()), 1);
 }
 
 #[test]
@@ -188,10 +188,10 @@ fn claims_are_fetched_when_a_user_comes_and_not_by_a_reload() {
     let a = Tenant::new("A");
     let source = Source::start(&realm, &[&a]);
     let server = Server::start(&source.config(&realm));
-    assert_eq!((source.asked(""), source.asked(&a.id())), (1, 0));
+    assert_eq!((source.requested(""), source.requested(&a.id())), (1, 0));
     let mut wire = a.user().accepted(&server);
     a.user().accepted(&server);
-    assert_eq!(source.asked(&a.id()), 1);
+    assert_eq!(source.requested(&a.id()), 1);
     let before = source.total();
     assert_eq!(server.reload(&format!("max_payload: 1000\n{}", source.config(&realm))), Ok(()));
     a.user().accepted(&server);
@@ -227,14 +227,15 @@ fn a_source_that_hangs_for_one_account_keeps_nobody_else_waiting() {
         let _waits_too = hung.user().login(&server);
         let _also_waits = also_hung.user().login(&server);
         wait_until("both are asked for", || {
-            (source.asked(&hung.id()) > 0 && source.asked(&also_hung.id()) > 0).then_some(())
+            (source.requested(&hung.id()) > 0 && source.requested(&also_hung.id()) > 0)
+                .then_some(())
         });
         fast.user().accepted(&server);
         faster.user().accepted(&server);
-        let asked = source.asked(&hung.id());
+        let requested = source.requested(&hung.id());
         let still_waits = waits.has_nothing_yet();
         // Two users of one account wait for one request.
-        still_waits.then(|| assert_eq!(asked, 1))
+        still_waits.then(|| assert_eq!(requested, 1))
     });
 }
 
@@ -248,7 +249,7 @@ fn a_source_that_does_not_answer_keeps_nobody_waiting_for_ever() {
         Server::start(&format!("{}authorization {{ timeout: 30 }}\n", source.config(&realm)));
     let mut other = a.user().accepted(&server);
     let mut waits = b.user().login(&server);
-    wait_until("it is asked", || (source.asked(&b.id()) > 0).then_some(()));
+    wait_until("it is asked", || (source.requested(&b.id()) > 0).then_some(()));
     // Connections that are there notice nothing of it.
     other.expect_nothing();
     waits.expect_error("Authorization Violation");
@@ -265,10 +266,10 @@ fn an_exporter_that_could_not_be_fetched_first_is_imported_from_when_it_comes() 
     let mut importer = b.user().accepted(&server);
     importer.send("SUB test 1\r\n");
     importer.expect_nothing();
-    assert_eq!(source.asked(&a.id()), 1);
+    assert_eq!(source.requested(&a.id()), 1);
     source.set(&a.id(), &realm.token(&a));
     let mut exporter = a.user().accepted(&server);
-    assert_eq!(source.asked(&a.id()), 2);
+    assert_eq!(source.requested(&a.id()), 2);
     wait_until("the import is made", || {
         exporter.send("PUB test 0\r\n\r\n");
         exporter.expect_nothing();
@@ -335,7 +336,11 @@ fn interest_from_a_route_counts_once_its_accounts_are_fetched() {
             subscriber.sync().iter().any(|line| line.contains(&tenant.id())).then_some(())
         });
     }
-    assert_eq!((source.asked(&a.id()), source.asked(&b.id())), (2, 2), "once by each server");
+    assert_eq!(
+        (source.requested(&a.id()), source.requested(&b.id())),
+        (2, 2),
+        "once by each server"
+    );
 }
 
 #[test]
@@ -364,7 +369,7 @@ fn imports_of_what_nobody_exports_are_given_up() {
     one.expect_nothing();
     two.expect_nothing();
     // Each account was fetched when it was needed, and not again and again.
-    assert_eq!((source.asked(&a.id()), source.asked(&b.id())), (1, 1));
+    assert_eq!((source.requested(&a.id()), source.requested(&b.id())), (1, 1));
     assert!(server.log_lines().iter().filter(|line| line.contains(text)).count() <= 8);
 }
 
@@ -435,10 +440,10 @@ fn accounts_are_deleted_from_directories_of_both_kinds() {
                 nats_server::base::jwt::Base { subject: key.public_key(), ..Default::default() };
             let body = serde_json::json!({ "accounts": accounts });
             let token = nats_server::base::jwt::encode(&base, &body, key, now()).expect("claims");
-            let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
+            let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
             let list = admin.ask_json("$SYS.REQ.CLAIMS.LIST", "")["data"].to_string();
             assert!(list.contains(&realm.system.id()), "{list}");
-            let text = answer["data"]["message"].as_str().unwrap_or_else(|| panic!("{answer}"));
+            let text = response["data"]["message"].as_str().unwrap_or_else(|| panic!("{response}"));
             (text.to_owned(), list.contains(&a.id()))
         };
         assert_eq!(delete(&realm.operator, &[]), ("deleted 0 accounts".to_owned(), true));
@@ -463,8 +468,8 @@ fn nothing_is_deleted_from_a_directory_that_does_not_allow_it() {
     let token =
         nats_server::base::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
     let mut admin = realm.admin(&server);
-    let answer = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
-    let text = answer["error"]["description"].as_str().expect("an error");
-    assert!(text.ends_with("delete must be enabled in server config"), "{answer}");
+    let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
+    let text = response["error"]["description"].as_str().expect("an error");
+    assert!(text.ends_with("delete must be enabled in server config"), "{response}");
     a.user().accepted(&server);
 }

@@ -1,10 +1,10 @@
-//! What an operator's configuration must be, at the start and at a reload (spec 03 §22).
+//! What an operator's configuration must be, at the start and at a reload.
 
 use super::{Realm, Tenant, now};
-use crate::support::Server;
 use nats_server::base::jwt::account::Scope;
 use nats_server::base::jwt::{UserClaims, UserPermissions};
 use nkeys::KeyPair;
+use support::Server;
 
 /// The start with this configuration fails, and says so.
 fn fails(config: &str, text: &str) {

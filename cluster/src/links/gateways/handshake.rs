@@ -1,4 +1,4 @@
-//! Validation of the peer of a gateway connection (spec 05 §7.2).
+//! Validation of the peer of a gateway connection.
 
 use crate::links::Reason;
 pub use crate::links::leafnodes::handshake::Refusal;
@@ -8,7 +8,7 @@ use parser::link::{Info, PeerConnect};
 ///
 /// # Errors
 /// The peer belongs to another cluster, or the port is not a gateway port.
-pub fn judge_info(info: &Info, own: &str, wanted: &str) -> Result<(), Refusal> {
+pub fn validate_info(info: &Info, own: &str, wanted: &str) -> Result<(), Refusal> {
     let refuse = |text, reason| Err(Refusal { text, reason });
     let name = &info.gateway;
     if name.is_empty() {
@@ -30,7 +30,7 @@ pub fn judge_info(info: &Info, own: &str, wanted: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// The peer is not a gateway, or its cluster is not admitted.
-pub fn judge_connect(
+pub fn validate_connect(
     connect: &PeerConnect,
     own: &str,
     admitted: impl FnOnce(&str) -> bool,
@@ -53,20 +53,21 @@ mod tests {
     #[test]
     fn only_the_wanted_cluster_is_connected_to() {
         let good = Info { gateway: "B".into(), gateway_iom: true, ..Info::default() };
-        let judge = |info: &Info| judge_info(info, "A", "B").map_err(|refusal| refusal.reason);
-        assert_eq!(judge(&good), Ok(()));
-        assert_eq!(judge(&Info::default()), Err(Reason::WrongPort));
+        let validate =
+            |info: &Info| validate_info(info, "A", "B").map_err(|refusal| refusal.reason);
+        assert_eq!(validate(&good), Ok(()));
+        assert_eq!(validate(&Info::default()), Err(Reason::WrongPort));
         let other = Info { gateway: "C".into(), ..good.clone() };
-        assert_eq!(judge(&other), Err(Reason::WrongGateway));
-        assert_eq!(judge(&Info { gateway_iom: false, ..good }), Ok(()), "a server before 2.9");
+        assert_eq!(validate(&other), Err(Reason::WrongGateway));
+        assert_eq!(validate(&Info { gateway_iom: false, ..good }), Ok(()), "a server before 2.9");
     }
 
     #[test]
     fn strangers_are_refused_where_that_is_configured() {
         let connect = PeerConnect { gateway: "C".into(), ..PeerConnect::default() };
-        assert!(judge_connect(&connect, "A", |name| name == "C").is_ok());
-        assert!(judge_connect(&connect, "A", |name| name == "B").is_err());
-        let client = judge_connect(&PeerConnect::default(), "A", |_| true);
+        assert!(validate_connect(&connect, "A", |name| name == "C").is_ok());
+        assert!(validate_connect(&connect, "A", |name| name == "B").is_err());
+        let client = validate_connect(&PeerConnect::default(), "A", |_| true);
         assert_eq!(client.unwrap_err().reason, Reason::WrongPort);
     }
 }

@@ -1,16 +1,16 @@
-//! Interest propagation over gateways (spec 05 §7.3 and §7.4).
+//! Interest propagation over gateways.
 //!
 //! The peer gets the interest of this whole cluster, per account, without queue weights. Each account is switched
 //! to interest-only mode before its first subscription is sent.
 
-use crate::links::interest::{Merged, News, Subscribed};
+use crate::links::interest::{InterestUpdate, Merged, Subscribed};
 use parser::link::Info;
 use parser::link::encode::{InterestLine, info_line};
 use std::collections::HashMap;
 use sublist::tally::Counts;
 
 /// `gateway_cmd`: announces another gateway.
-pub const TELLS_OF_GATEWAY: u8 = 1;
+pub const ANNOUNCES_GATEWAY: u8 = 1;
 /// `gateway_cmd`: the full interest of an account follows.
 pub const ALL_INTEREST_BEGINS: u8 = 2;
 /// `gateway_cmd`: the full interest has been sent.
@@ -18,17 +18,17 @@ pub const ALL_INTEREST_ENDS: u8 = 3;
 
 /// Encodes interest updates for one gateway connection.
 #[derive(Debug, Default)]
-pub struct GatewayTeller {
+pub struct GatewayInterestEncoder {
     /// The name of this cluster.
     name: String,
     told: HashMap<Box<str>, Merged>,
 }
 
-impl GatewayTeller {
+impl GatewayInterestEncoder {
     /// Creates the state for a new connection.
     #[must_use]
-    pub fn new(name: &str) -> GatewayTeller {
-        GatewayTeller { name: name.to_owned(), told: HashMap::new() }
+    pub fn new(name: &str) -> GatewayInterestEncoder {
+        GatewayInterestEncoder { name: name.to_owned(), told: HashMap::new() }
     }
 
     /// Appends the commands that switch an account to interest-only mode. `payload` is the account name in Base64.
@@ -46,7 +46,7 @@ impl GatewayTeller {
 
     /// Appends the interest update, if any, for the new `counts` of `what`. Returns the next value of `known`:
     /// whether the peer now knows of this interest.
-    pub fn tell(
+    pub fn notify(
         &mut self,
         out: &mut Vec<u8>,
         account: &str,
@@ -65,8 +65,8 @@ impl GatewayTeller {
             self.told.insert(account.into(), Merged::default());
         }
         match self.told.get_mut(account).map(|told| told.change(what, count, known)) {
-            Some(News::Begins(_)) => line.subscribe(out, false, 1),
-            Some(News::Ends) => line.unsubscribe(out, false),
+            Some(InterestUpdate::Begins(_)) => line.subscribe(out, false, 1),
+            Some(InterestUpdate::Ends) => line.unsubscribe(out, false),
             _ => {}
         }
         count > 0
@@ -79,23 +79,23 @@ mod tests {
 
     #[test]
     fn a_cluster_speaks_as_one() {
-        let mut teller = GatewayTeller::new("A");
+        let mut encoder = GatewayInterestEncoder::new("A");
         let mut out = Vec::new();
         let group = Subscribed { subject: b"a", queue: Some(b"q"), origin: b"" };
         let own = Counts { own: 3, ..Counts::default() };
         let edge = Subscribed { origin: b"edge", ..group };
-        assert!(teller.tell(&mut out, "X", &group, own, false));
-        assert!(teller.tell(
+        assert!(encoder.notify(&mut out, "X", &group, own, false));
+        assert!(encoder.notify(
             &mut out,
             "X",
             &edge,
             Counts { routed: 1, ..Counts::default() },
             false
         ));
-        assert!(!teller.tell(&mut out, "X", &group, Counts::default(), true));
+        assert!(!encoder.notify(&mut out, "X", &group, Counts::default(), true));
         let above = Counts { above: 1, ..Counts::default() };
         assert!(
-            !teller.tell(&mut out, "X", &edge, above, true),
+            !encoder.notify(&mut out, "X", &edge, above, true),
             "servers above have their own way"
         );
         assert_eq!(out, b"RS+ X a q 1\r\nRS- X a q\r\n");
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn an_account_is_announced_before_its_interest() {
         let mut out = Vec::new();
-        GatewayTeller::new("A").begin(&mut out, "JEc=");
+        GatewayInterestEncoder::new("A").begin(&mut out, "JEc=");
         let text = String::from_utf8(out).expect("text");
         let lines: Vec<&str> = text.lines().collect();
         assert!(

@@ -1,4 +1,4 @@
-//! Gateways: connections to other clusters (spec 05 §7).
+//! Gateways: connections to other clusters.
 //!
 //! Every server connects to one server of each other cluster. Messages leave on this outbound connection, and the
 //! remote interest comes back on it. So any server can send to another cluster directly, and any server there can
@@ -19,7 +19,7 @@ pub mod replies;
 
 use crate::links::Endpoint;
 use crate::raft::Time;
-use jetstream::random::Random;
+use jetstream::util::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ const BETWEEN_ROUNDS_MAX: Duration = Duration::from_secs(30);
 /// The maximum jitter before a lost connection is redialed.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
 /// The limit on discovered clusters, and on the addresses taken from one announcement.
-const MAX_TOLD: usize = 1024;
+const MAX_REPORTED: usize = 1024;
 
 /// The gateway configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -232,7 +232,7 @@ impl Gateways {
         if name.is_empty() || name == self.settings.name || urls.is_empty() || !self.admits(name) {
             return false;
         }
-        let learned = self.remotes.len() < MAX_TOLD;
+        let learned = self.remotes.len() < MAX_REPORTED;
         if !self.remotes.contains_key(name) {
             if !learned {
                 return false;
@@ -244,8 +244,8 @@ impl Gateways {
         let Some(remote) = self.remotes.get_mut(name) else { return false };
         remote.is_announced = true;
         let mut told = if all { BTreeSet::new() } else { remote.told.clone() };
-        told.extend(urls.iter().take(MAX_TOLD).cloned());
-        if told == remote.told || told.len() > 2 * MAX_TOLD {
+        told.extend(urls.iter().take(MAX_REPORTED).cloned());
+        if told == remote.told || told.len() > 2 * MAX_REPORTED {
             return false;
         }
         remote.told = told;

@@ -1,4 +1,4 @@
-//! The optimistic mode of an outbound gateway connection (spec 05 §7.4).
+//! The optimistic mode of an outbound gateway connection.
 //!
 //! A server before 2.9 does not announce `gateway_iom`. It expects every message of an account until it refuses
 //! the account (`A-`) or the subject (`RS-`), or switches the account to interest-only mode.

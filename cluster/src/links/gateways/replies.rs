@@ -1,4 +1,4 @@
-//! Routing of replies across gateways (spec 05 §7.7).
+//! Routing of replies across gateways.
 //!
 //! A reply can be published before the requester's interest reaches the other cluster. So the reply subject is sent
 //! with a return path as prefix: `_GR_.`, a six-character cluster hash and a six-character server hash. The
@@ -11,7 +11,7 @@ pub const HASH_LENGTH: usize = 6;
 
 /// A routed reply subject, split into its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WayBack<'a> {
+pub struct RoutedReply<'a> {
     /// The hash of the requester's cluster.
     pub cluster: &'a [u8],
     /// The hash of the requester's server.
@@ -22,12 +22,12 @@ pub struct WayBack<'a> {
 
 /// Splits a routed reply subject; `None` for any other subject.
 #[must_use]
-pub fn way_back(subject: &[u8]) -> Option<WayBack<'_>> {
+pub fn routed_reply(subject: &[u8]) -> Option<RoutedReply<'_>> {
     let rest = subject.strip_prefix(PREFIX)?;
     let (cluster, rest) = rest.split_at_checked(HASH_LENGTH)?;
     let (server, rest) = rest.strip_prefix(b".")?.split_at_checked(HASH_LENGTH)?;
     let subject = rest.strip_prefix(b".")?;
-    (!subject.is_empty()).then_some(WayBack { cluster, server, subject })
+    (!subject.is_empty()).then_some(RoutedReply { cluster, server, subject })
 }
 
 /// What this server puts in front of a reply subject.
@@ -43,10 +43,10 @@ mod tests {
     #[test]
     fn the_way_back_is_read_as_it_was_written() {
         let subject = [&prefix("aaaaaa", "bbbbbb")[..], b"_INBOX.x.1"].concat();
-        let way = WayBack { cluster: b"aaaaaa", server: b"bbbbbb", subject: b"_INBOX.x.1" };
-        assert_eq!(way_back(&subject), Some(way));
+        let way = RoutedReply { cluster: b"aaaaaa", server: b"bbbbbb", subject: b"_INBOX.x.1" };
+        assert_eq!(routed_reply(&subject), Some(way));
         for other in ["_INBOX.x", "_GR_.aaaaaa", "_GR_.aaaaaa.bbbbbb.", "_GR_.aaaaaa.bbbbbbb.x"] {
-            assert_eq!(way_back(other.as_bytes()), None, "{other}");
+            assert_eq!(routed_reply(other.as_bytes()), None, "{other}");
         }
     }
 }

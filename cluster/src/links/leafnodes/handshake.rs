@@ -1,4 +1,4 @@
-//! Validation of a leafnode peer's CONNECT and INFO (spec 05 §8.3).
+//! Validation of a leafnode peer's CONNECT and INFO.
 
 use crate::links::Reason;
 use parser::line::has_no_separator;
@@ -25,7 +25,7 @@ fn refusal(text: impl Into<String>, reason: Reason) -> Refusal {
 ///
 /// # Errors
 /// The peer is a client or a gateway, its cluster name is invalid or the same as ours, or its version is too old.
-pub fn judge_connect(
+pub fn validate_connect(
     connect: &LeafConnect,
     own_cluster: &str,
     min_version: &str,
@@ -55,7 +55,7 @@ pub fn judge_connect(
 ///
 /// # Errors
 /// The port is not a leafnode port, or the cluster name is invalid.
-pub fn judge_info(info: &Info) -> Result<(), Refusal> {
+pub fn validate_info(info: &Info) -> Result<(), Refusal> {
     // A server that does not advertise its address sends no URLs.
     if info.client_id == 0 || (info.leafnode_urls.is_empty() && !info.info_on_connect) {
         return Err(refusal("attempted to connect to wrong port", Reason::WrongPort));
@@ -91,7 +91,7 @@ pub fn loop_text(account: &str) -> String {
     )
 }
 
-/// A longer pause before the next attempt to connect, after an error that will not go away soon (spec 05 §8.2).
+/// A longer pause before the next attempt to connect, after an error that will not go away soon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delay {
     /// The length of the pause.
@@ -142,34 +142,34 @@ mod tests {
 
     #[test]
     fn who_is_no_leafnode_of_this_server_is_told_why() {
-        let judge = |edit: fn(&mut LeafConnect)| {
+        let validate = |edit: fn(&mut LeafConnect)| {
             let mut connect = LeafConnect { version: "2.14.5".into(), ..LeafConnect::default() };
             edit(&mut connect);
-            judge_connect(&connect, "hub", "2.9.0").map_err(|refusal| refusal.reason)
+            validate_connect(&connect, "hub", "2.9.0").map_err(|refusal| refusal.reason)
         };
-        assert_eq!(judge(|_| {}), Ok(()));
-        assert_eq!(judge(|c| c.cluster = "edge".into()), Ok(()));
-        assert_eq!(judge(|c| c.version = "v2.10.0-RC.1".into()), Ok(()));
-        assert_eq!(judge(|c| c.lang = "go".into()), Err(Reason::WrongPort));
-        assert_eq!(judge(|c| c.cluster = "a b".into()), Err(Reason::ProtocolViolation));
-        assert_eq!(judge(|c| c.cluster = "a\r\nb".into()), Err(Reason::ProtocolViolation));
-        assert_eq!(judge(|c| c.cluster = "a".repeat(1025)), Err(Reason::ProtocolViolation));
-        assert_eq!(judge(|c| c.cluster = "hub".into()), Err(Reason::ClusterNamesIdentical));
-        assert_eq!(judge(|c| c.gateway = "G".into()), Err(Reason::WrongGateway));
-        assert_eq!(judge(|c| c.version = "2.8.9".into()), Err(Reason::MinimumVersionRequired));
-        assert_eq!(judge(|c| c.version.clear()), Err(Reason::MinimumVersionRequired));
+        assert_eq!(validate(|_| {}), Ok(()));
+        assert_eq!(validate(|c| c.cluster = "edge".into()), Ok(()));
+        assert_eq!(validate(|c| c.version = "v2.10.0-RC.1".into()), Ok(()));
+        assert_eq!(validate(|c| c.lang = "go".into()), Err(Reason::WrongPort));
+        assert_eq!(validate(|c| c.cluster = "a b".into()), Err(Reason::ProtocolViolation));
+        assert_eq!(validate(|c| c.cluster = "a\r\nb".into()), Err(Reason::ProtocolViolation));
+        assert_eq!(validate(|c| c.cluster = "a".repeat(1025)), Err(Reason::ProtocolViolation));
+        assert_eq!(validate(|c| c.cluster = "hub".into()), Err(Reason::ClusterNamesIdentical));
+        assert_eq!(validate(|c| c.gateway = "G".into()), Err(Reason::WrongGateway));
+        assert_eq!(validate(|c| c.version = "2.8.9".into()), Err(Reason::MinimumVersionRequired));
+        assert_eq!(validate(|c| c.version.clear()), Err(Reason::MinimumVersionRequired));
     }
 
     #[test]
     fn a_port_that_is_not_for_leafnodes_is_noticed() {
         let leaf = Info { client_id: 5, info_on_connect: true, ..Info::default() };
-        assert_eq!(judge_info(&leaf), Ok(()));
+        assert_eq!(validate_info(&leaf), Ok(()));
         let older = Info { info_on_connect: false, leafnode_urls: vec!["a:1".into()], ..leaf };
-        assert_eq!(judge_info(&older), Ok(()));
+        assert_eq!(validate_info(&older), Ok(()));
         let client = Info { leafnode_urls: Vec::new(), ..older.clone() };
-        assert_eq!(judge_info(&client).unwrap_err().reason, Reason::WrongPort);
+        assert_eq!(validate_info(&client).unwrap_err().reason, Reason::WrongPort);
         let route = Info { client_id: 0, ..older };
-        assert_eq!(judge_info(&route).unwrap_err().reason, Reason::WrongPort);
+        assert_eq!(validate_info(&route).unwrap_err().reason, Reason::WrongPort);
     }
 
     #[test]

@@ -1,18 +1,18 @@
-//! Interest propagation over leafnode connections (spec 05 §8.8).
+//! Interest propagation over leafnode connections.
 //!
 //! `LS+` carries no origin, so subscriptions that differ only in origin are [`Merged`]. Interest that is not a
-//! subscription, such as the sources of the account's mappings, is sent the same way ([`LeafTeller::also`]).
+//! subscription, such as the sources of the account's mappings, is sent the same way ([`LeafInterestEncoder::also`]).
 
 use super::LOOP_MARK;
 use super::rules::Subjects;
-use crate::links::interest::{Merged, News, Subscribed};
+use crate::links::interest::{InterestUpdate, Merged, Subscribed};
 use parser::link::encode::InterestLine;
 use std::collections::BTreeSet;
 use sublist::tally::Counts;
 
 /// Encodes interest updates for one leafnode connection.
 #[derive(Default)]
-pub struct LeafTeller {
+pub struct LeafInterestEncoder {
     /// This server is the hub on the connection.
     hub: bool,
     /// The interest of other leafnodes is not sent.
@@ -28,11 +28,17 @@ fn line<'a>(what: &Subscribed<'a>) -> InterestLine<'a> {
     InterestLine { origin: b"", account: b"", subject: what.subject, queue: what.queue }
 }
 
-impl LeafTeller {
+impl LeafInterestEncoder {
     /// Creates the state for a new connection.
     #[must_use]
-    pub fn new(hub: bool, isolated: bool, cluster: &[u8], rules: Subjects) -> LeafTeller {
-        LeafTeller { hub, isolated, cluster: cluster.into(), rules, ..LeafTeller::default() }
+    pub fn new(hub: bool, isolated: bool, cluster: &[u8], rules: Subjects) -> LeafInterestEncoder {
+        LeafInterestEncoder {
+            hub,
+            isolated,
+            cluster: cluster.into(),
+            rules,
+            ..LeafInterestEncoder::default()
+        }
     }
 
     /// Replaces the rules. The caller must then go through all interest again.
@@ -65,7 +71,7 @@ impl LeafTeller {
 
     /// Appends the interest update, if any, for the new `counts` of `what`. Returns whether the peer now knows of
     /// this interest.
-    pub fn tell(
+    pub fn notify(
         &mut self,
         out: &mut Vec<u8>,
         what: &Subscribed<'_>,
@@ -80,9 +86,11 @@ impl LeafTeller {
 
     fn change(&mut self, out: &mut Vec<u8>, what: &Subscribed<'_>, count: u32, known: bool) {
         match self.told.change(what, count, known) {
-            News::None => {}
-            News::Begins(weight) | News::Weighs(weight) => line(what).subscribe(out, true, weight),
-            News::Ends => line(what).unsubscribe(out, true),
+            InterestUpdate::None => {}
+            InterestUpdate::Begins(weight) | InterestUpdate::Weighs(weight) => {
+                line(what).subscribe(out, true, weight)
+            }
+            InterestUpdate::Ends => line(what).unsubscribe(out, true),
         }
     }
 
@@ -90,8 +98,8 @@ impl LeafTeller {
     pub fn also(&mut self, out: &mut Vec<u8>, subjects: BTreeSet<Vec<u8>>) {
         let before = std::mem::take(&mut self.also);
         let one = |subject| Subscribed { subject, queue: None, origin: b"" };
-        let is_told = |subject: &&Vec<u8>| self.rules.allow_interest(subject, None);
-        let subjects: BTreeSet<Vec<u8>> = subjects.iter().filter(is_told).cloned().collect();
+        let is_notified = |subject: &&Vec<u8>| self.rules.allow_interest(subject, None);
+        let subjects: BTreeSet<Vec<u8>> = subjects.iter().filter(is_notified).cloned().collect();
         for subject in subjects.difference(&before) {
             self.change(out, &one(subject), 1, false);
         }
@@ -115,19 +123,19 @@ mod tests {
     }
 
     fn told(
-        teller: &mut LeafTeller,
+        encoder: &mut LeafInterestEncoder,
         what: Subscribed<'_>,
         counts: Counts,
         own: u32,
         known: bool,
     ) -> (String, bool) {
         let mut out = Vec::new();
-        let knows = teller.tell(&mut out, &what, counts, own, known);
+        let knows = encoder.notify(&mut out, &what, counts, own, known);
         (String::from_utf8(out).expect("text").replace("\r\n", ";"), knows)
     }
 
-    fn teller(hub: bool, isolated: bool) -> LeafTeller {
-        LeafTeller::new(hub, isolated, b"edge", Subjects::default())
+    fn encoder(hub: bool, isolated: bool) -> LeafInterestEncoder {
+        LeafInterestEncoder::new(hub, isolated, b"edge", Subjects::default())
     }
 
     #[test]
@@ -145,20 +153,20 @@ mod tests {
         ];
         for (counts, from_hub, from_spoke, isolated) in table {
             let tells =
-                |hub, isolated| told(&mut teller(hub, isolated), sub("a", ""), counts, 0, false).1;
+                |hub, isolated| told(&mut encoder(hub, isolated), sub("a", ""), counts, 0, false).1;
             let seen = (tells(true, false), tells(false, false), tells(true, true));
             assert_eq!(seen, (from_hub, from_spoke, isolated), "{counts:?}");
         }
         let above = Counts { above: 1, ..Counts::default() };
         assert!(
-            told(&mut teller(false, false), sub("$LDS.x", ""), above, 0, false).1,
+            told(&mut encoder(false, false), sub("$LDS.x", ""), above, 0, false).1,
             "marks pass"
         );
     }
 
     #[test]
     fn nobody_is_told_of_its_own_subscriptions() {
-        let mut hub = teller(true, false);
+        let mut hub = encoder(true, false);
         let leafs = |count| Counts { leafs: count, ..Counts::default() };
         assert_eq!(told(&mut hub, sub("a", ""), leafs(1), 1, false), (String::new(), false));
         assert_eq!(told(&mut hub, sub("a", ""), leafs(2), 1, false), ("LS+ a;".to_owned(), true));
@@ -167,7 +175,7 @@ mod tests {
 
     #[test]
     fn what_has_no_name_for_leafnodes_is_one_to_them() {
-        let mut hub = teller(true, false);
+        let mut hub = encoder(true, false);
         let some = |count| Counts { routed: count, ..Counts::default() };
         let (line, none) = ("LS+ a;".to_owned(), String::new());
         assert_eq!(told(&mut hub, sub("a", ""), some(1), 0, false), (line, true));
@@ -184,14 +192,14 @@ mod tests {
 
     #[test]
     fn what_is_no_subscription_counts_as_one() {
-        let mut teller = teller(true, false);
+        let mut encoder = encoder(true, false);
         let mut out = Vec::new();
         let set = |subjects: &[&str]| subjects.iter().map(|s| s.as_bytes().to_vec()).collect();
-        teller.also(&mut out, set(&["a", "b"]));
+        encoder.also(&mut out, set(&["a", "b"]));
         let own = Counts { own: 1, ..Counts::default() };
-        teller.tell(&mut out, &sub("a", ""), own, 0, false);
-        teller.also(&mut out, set(&["b", "c"]));
-        teller.tell(&mut out, &sub("a", ""), Counts::default(), 0, true);
+        encoder.notify(&mut out, &sub("a", ""), own, 0, false);
+        encoder.also(&mut out, set(&["b", "c"]));
+        encoder.notify(&mut out, &sub("a", ""), Counts::default(), 0, true);
         assert_eq!(out, b"LS+ a\r\nLS+ b\r\nLS+ c\r\nLS- a\r\n");
     }
 }

@@ -1,4 +1,4 @@
-//! Leafnodes: connections that extend one account to a remote server (spec 05 §8).
+//! Leafnodes: connections that extend one account to a remote server.
 //!
 //! The side that connects is the *spoke*, unless it asks to be the hub. A hub sends its spokes all interest in the
 //! account; a spoke sends its hub only its own and its leafnodes' interest, so that each message has one path.
@@ -16,5 +16,5 @@ pub mod rules;
 /// The prefix of the subjects that detect leafnode loops.
 pub const LOOP_MARK: &[u8] = b"$LDS.";
 
-/// The origin of the interest of an isolated leafnode that has no cluster name (spec 10b §14.4).
+/// The origin of the interest of an isolated leafnode that has no cluster name.
 pub const UNNAMED_ORIGIN: &[u8] = b"_";

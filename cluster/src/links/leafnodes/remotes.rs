@@ -1,8 +1,8 @@
-//! Which servers a leafnode connects to, and when (spec 05 §8.2).
+//! Which servers a leafnode connects to, and when.
 
 use crate::links::Endpoint;
 use crate::raft::Time;
-use jetstream::random::Random;
+use jetstream::util::random::Random;
 use std::time::Duration;
 
 /// A configured remote: one connection to any of several servers.

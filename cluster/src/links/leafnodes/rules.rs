@@ -1,13 +1,13 @@
-//! What may cross a leafnode connection (spec 05 §8.9).
+//! What may cross a leafnode connection.
 //!
 //! The leafnode's user limits it like a client: publish permissions apply to its messages, subscribe permissions to
 //! its interest. Both sides know these rules, and the connecting side adds its own.
 
-use crate::links::gateways::replies::way_back;
-use parser::json_input::SubjectLists;
+use crate::links::gateways::replies::routed_reply;
+use parser::compat::json_read::SubjectLists;
 use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard, subjects_collide};
 
-/// The subjects of JetStream, KV and the object store. Each side has its own (SCENARIOS 51).
+/// The subjects of JetStream, KV and the object store. Each side has its own.
 const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
 /// The same for the system account.
 const JETSTREAM_OF_SYSTEM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
@@ -61,7 +61,7 @@ fn is_exempt(subject: &[u8]) -> bool {
 /// so one that is refused is no sign of a wrong configuration.
 #[must_use]
 pub fn is_mqtt(subject: &[u8]) -> bool {
-    way_back(subject).map_or(subject, |way| way.subject).starts_with(b"$MQTT.")
+    routed_reply(subject).map_or(subject, |way| way.subject).starts_with(b"$MQTT.")
 }
 
 impl Subjects {
@@ -115,7 +115,7 @@ impl Subjects {
     /// Whether a message may cross for that queue group. The prefix of a routed reply does not count.
     #[must_use]
     pub fn allow_for_queue(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        let subject = way_back(subject).map_or(subject, |way| way.subject);
+        let subject = routed_reply(subject).map_or(subject, |way| way.subject);
         let topic = self.mqtt_topic(subject);
         let matches =
             |entry: &Entry| entry.matches(subject) || topic.is_some_and(|it| entry.matches(it));

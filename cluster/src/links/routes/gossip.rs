@@ -1,9 +1,9 @@
-//! Gossip: servers announce other servers (spec 05 §5.8) and changes to their own INFO.
+//! Gossip: servers announce other servers and changes to their own INFO.
 
-use super::{ConnectionId, Dial, Effect, Endpoint, Order, Phase, Routes};
+use super::{Command, ConnectionId, Dial, Effect, Endpoint, Phase, Routes};
 use parser::link::{Info, encode};
 
-/// What the receiver of another server's INFO is to do: see spec 05 §5.8.
+/// What the receiver of another server's INFO is to do.
 const DEFAULT: u8 = 0;
 /// Do not forward the INFO.
 const DISABLED: u8 = 1;
@@ -17,7 +17,7 @@ pub(super) fn address(info: &Info) -> &str {
 
 impl Routes {
     /// Announces a new server to the others.
-    pub(super) fn tell_others(&mut self, info: &Info, dial: Option<&Dial>) {
+    pub(super) fn notify_others(&mut self, info: &Info, dial: Option<&Dial>) {
         let told_of = dial.filter(|dial| !dial.explicit);
         let mode = told_of.and_then(|dial| self.terms(dial)).map(|(_, mode)| mode);
         if mode.is_some_and(|mode| mode != OVERRIDE) || info.gossip_mode == DISABLED {
@@ -45,15 +45,15 @@ impl Routes {
             let told = Info { nonce: String::new(), gossip_mode, ..info.clone() };
             let mut line = Vec::new();
             encode::info_line(&mut line, &told.encode());
-            self.order(connection, Order::Send(line));
+            self.command(connection, Command::Send(line));
         }
     }
 
     /// Announces all other servers to one that may have missed gossip. A server is announced once, on one
     /// connection, so the announcement can be lost with it. The reference does not repeat it.
-    pub(super) fn tell_again(&mut self, server_id: &str, on: ConnectionId) {
+    pub(super) fn resend(&mut self, server_id: &str, on: ConnectionId) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
-        if !std::mem::take(&mut remote.missed_news) {
+        if !std::mem::take(&mut remote.missed_events) {
             return;
         }
         let others = self.remotes.iter().filter(|(other, remote)| {
@@ -65,12 +65,12 @@ impl Routes {
             encode::info_line(&mut lines, &told.encode());
         }
         if !lines.is_empty() {
-            self.order(on, Order::Send(lines));
+            self.command(on, Command::Send(lines));
         }
     }
 
     /// Handles an INFO on a registered route.
-    pub(super) fn news(&mut self, id: ConnectionId, info: Info) {
+    pub(super) fn update(&mut self, id: ConnectionId, info: Info) {
         let Some(Phase::Registered(registered)) = self.connections.get(&id).map(|c| &c.phase)
         else {
             return;
@@ -96,7 +96,7 @@ impl Routes {
                 (remote.info.import, remote.info.export) = (info.import, info.export);
             }
             // The peer may accept what it has refused before.
-            self.order(id, Order::TellAgain);
+            self.command(id, Command::Resend);
         }
     }
 
@@ -104,12 +104,12 @@ impl Routes {
     fn move_account(&mut self, id: ConnectionId, mut info: Info) {
         let account = std::mem::take(&mut info.route_account);
         if account.is_empty() {
-            // The answer to a request of ours.
+            // The reply to a request of ours.
             return;
         }
         self.moved_accounts.insert(account.clone());
-        self.order(id, Order::ForgetAccount(account));
-        self.order(id, Order::Send(super::spaced_info_line(&info)));
+        self.command(id, Command::ForgetAccount(account));
+        self.command(id, Command::Send(super::spaced_info_line(&info)));
     }
 
     /// Adds a server announced by gossip as a target.

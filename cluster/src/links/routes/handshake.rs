@@ -1,7 +1,7 @@
-//! From a new connection to the INFO that registers it (spec 05 §5.3 to §5.5).
+//! From a new connection to the INFO that registers it.
 
 use super::{
-    Connection, ConnectionId, Dial, Effect, Level, Order, Phase, Reason, Routes, resolve,
+    Command, Connection, ConnectionId, Dial, Effect, Level, Phase, Reason, Routes, resolve,
     spaced_info_line,
 };
 use crate::links::compression::Mode;
@@ -18,7 +18,7 @@ impl Routes {
             takes_headers: true,
             compression: None,
             opened: now,
-            orders: Vec::new(),
+            commands: Vec::new(),
             woken: false,
         };
         self.connections.insert(id, connection);
@@ -29,14 +29,14 @@ impl Routes {
         self.add_connection(id, address, None, now);
         let mode = self.settings.compression.name();
         let info = self.own_info(mode, None, 0, 0);
-        self.order(id, Order::Send(spaced_info_line(&info)));
+        self.command(id, Command::Send(spaced_info_line(&info)));
     }
 
     /// What [`Effect::Dial`] asked for is connected.
     pub fn dialed(&mut self, id: ConnectionId, dial: Dial, address: &str, now: Time) {
         let Some((endpoint, gossip_mode)) = self.terms(&dial) else {
             self.add_connection(id, address, None, now);
-            return self.order(id, Order::Close(Reason::RouteRemoved));
+            return self.command(id, Command::Close(Reason::RouteRemoved));
         };
         let (user, pass) = endpoint.user.clone().unwrap_or_default();
         let own = &self.settings.info;
@@ -56,12 +56,12 @@ impl Routes {
         encode::connect_line(&mut line, &connect.encode());
         let account = dial.account().cloned();
         self.add_connection(id, address, Some(dial), now);
-        self.order(id, Order::Send(line));
+        self.command(id, Command::Send(line));
         // The pool index is known only after the peer has identified itself.
         if !self.settings.compression.compresses() && (account.is_some() || !self.pools()) {
             let mode = self.settings.compression.name();
             let info = self.own_info(mode, account.as_ref(), 0, gossip_mode);
-            self.order(id, Order::Send(spaced_info_line(&info)));
+            self.command(id, Command::Send(spaced_info_line(&info)));
         }
     }
 
@@ -156,7 +156,7 @@ impl Routes {
             .copied()
             .collect();
         for other in others {
-            self.order(other, Order::Close(Reason::ClusterNameConflict));
+            self.command(other, Command::Close(Reason::ClusterNameConflict));
             self.unregister(other, now);
         }
     }
@@ -184,21 +184,21 @@ impl Routes {
                     connection.dial = None;
                 }
             }
-            return self.order(id, Order::Close(Reason::DuplicateRoute));
+            return self.command(id, Command::Close(Reason::DuplicateRoute));
         }
         if !info.cluster.is_empty() && info.cluster != self.settings.info.cluster {
             if !self.yields_name(&info.cluster, info.cluster_dynamic) {
-                return self.order(id, Order::Close(Reason::ClusterNameConflict));
+                return self.command(id, Command::Close(Reason::ClusterNameConflict));
             }
             self.take_name(&info.cluster, &info.server_id, now);
         }
         if !first {
-            return self.news(id, info);
+            return self.update(id, info);
         }
         if dial.is_none() && info.server_name == self.settings.info.server_name {
             let text = format!("Remote server has a duplicate name: \"{}\"", info.server_name);
             self.log(id, Level::Error, text);
-            return self.order(id, Order::Close(Reason::DuplicateServerName));
+            return self.command(id, Command::Close(Reason::DuplicateServerName));
         }
         if let Some(negotiated) = self.negotiate(id, &info, now) {
             if negotiated {
@@ -234,11 +234,11 @@ impl Routes {
         let line = spaced_info_line(&self.own_info(mode.name(), account.as_ref(), 0, 0));
         if dialed.is_some() {
             // Our last uncompressed line. The peer's next bytes are already compressed.
-            self.order(id, Order::Send(line));
-            self.order(id, Order::Compress(mode));
+            self.command(id, Command::Send(line));
+            self.command(id, Command::Compress(mode));
         } else {
-            self.order(id, Order::Compress(mode));
-            self.order(id, Order::Send(line));
+            self.command(id, Command::Compress(mode));
+            self.command(id, Command::Send(line));
         }
         Some(false)
     }

@@ -1,4 +1,4 @@
-//! The servers of a cluster, and the connections between them (spec 05 §5).
+//! The servers of a cluster, and the connections between them.
 //!
 //! [`Routes`] tracks every route of this server: it runs handshakes, gossips about other servers, resolves
 //! duplicate connections, and decides which servers to dial. The driver owns sockets and threads:
@@ -7,8 +7,8 @@
 //!   where there is one, then [`Routes::connect`], [`Routes::info`] and [`Routes::pong`] with what it
 //!   receives, and [`Routes::closed`] at its end;
 //! - after each call, and at [`Routes::deadline`] after [`Routes::tick`], it carries out
-//!   [`Routes::take_effects`]. [`Effect::Wake`] says that a connection has [`Order`]s, which its owner takes
-//!   with [`Routes::take_orders`] and follows in their order. So the engine can stand behind a lock while
+//!   [`Routes::take_effects`]. [`Effect::Wake`] says that a connection has [`Command`]s, which its owner takes
+//!   with [`Routes::take_commands`] and follows in their order. So the engine can stand behind a lock while
 //!   connections belong to several threads.
 //!
 //! Two servers share a pool of connections, each at the same pool index on both sides, plus one for each pinned
@@ -20,10 +20,10 @@
 //! it has given up, the new one replaces the old, whereas the reference refuses it until it notices that the old
 //! one is dead.
 
-mod dialing;
+mod dial;
 mod gossip;
 mod handshake;
-mod registering;
+mod pool;
 mod reload;
 #[cfg(test)]
 mod tests;
@@ -32,8 +32,8 @@ use super::compression::{self, Mode};
 use super::permissions::Permissions;
 use super::{ConnectionId, Endpoint, Level, Reason};
 use crate::raft::Time;
-use dialing::{Goal, Reach, Target};
-use jetstream::random::Random;
+use dial::{Goal, Reach, Target};
+use jetstream::util::random::Random;
 use parser::link::Info;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -124,13 +124,13 @@ pub struct Registration {
     pub protocol: i64,
     /// The negotiated compression mode.
     pub compression: Mode,
-    /// See [`Order::Follow`].
+    /// See [`Command::Follow`].
     pub dedicated: Vec<String>,
 }
 
 /// An instruction to the owner of a connection. Orders must be followed in sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum Command {
     /// Send these bytes.
     Send(Vec<u8>),
     /// Send a PING.
@@ -140,7 +140,7 @@ pub enum Order {
     /// Send the peer all interest, and every later change.
     Register(Box<Registration>),
     /// Send the peer all interest again.
-    TellAgain,
+    Resend,
     /// Send the interest of the accounts that [`Settings::tells`] now selects, except these, which have dedicated
     /// routes to the peer.
     Follow(Vec<String>),
@@ -213,7 +213,7 @@ struct Connection {
     takes_headers: bool,
     compression: Option<Mode>,
     opened: Time,
-    orders: Vec<Order>,
+    commands: Vec<Command>,
     woken: bool,
 }
 
@@ -249,7 +249,7 @@ struct Remote {
     /// How this server can connect to it, if it can.
     reach: Option<Reach>,
     /// A connection to it was lost, so it may have missed gossip.
-    missed_news: bool,
+    missed_events: bool,
 }
 
 /// The routes of one server: handshakes, pools, gossip and dialing.
@@ -308,10 +308,10 @@ impl Routes {
     }
 
     /// Takes the orders for a connection.
-    pub fn take_orders(&mut self, id: ConnectionId) -> Vec<Order> {
+    pub fn take_commands(&mut self, id: ConnectionId) -> Vec<Command> {
         let Some(connection) = self.connections.get_mut(&id) else { return Vec::new() };
         connection.woken = false;
-        std::mem::take(&mut connection.orders)
+        std::mem::take(&mut connection.commands)
     }
 
     /// Starts the connection attempts that are due.
@@ -326,9 +326,9 @@ impl Routes {
     }
 
     /// Sends these lines to each of the other servers, once.
-    pub fn tell_all(&mut self, lines: &[u8]) {
+    pub fn notify_all(&mut self, lines: &[u8]) {
         for id in self.one_connection_each() {
-            self.order(id, Order::Send(lines.to_vec()));
+            self.command(id, Command::Send(lines.to_vec()));
         }
     }
 
@@ -337,7 +337,7 @@ impl Routes {
         let info = Info { ldm: true, ..self.settings.info.clone() };
         let line = spaced_info_line(&info);
         for id in self.one_connection_each() {
-            self.order(id, Order::Send(line.clone()));
+            self.command(id, Command::Send(line.clone()));
         }
     }
 
@@ -368,28 +368,28 @@ impl Routes {
         self.remotes.values().filter_map(|remote| remote.pool.values().next().copied()).collect()
     }
 
-    fn order(&mut self, id: ConnectionId, order: Order) {
+    fn command(&mut self, id: ConnectionId, command: Command) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         if connection.phase == Phase::Closing {
             return;
         }
-        if let Order::Close(_) = order {
+        if let Command::Close(_) = command {
             connection.phase = Phase::Closing;
         }
-        connection.orders.push(order);
+        connection.commands.push(command);
         if !std::mem::replace(&mut connection.woken, true) {
             self.effects.push(Effect::Wake(id));
         }
     }
 
     fn log(&mut self, id: ConnectionId, level: Level, text: String) {
-        self.order(id, Order::Log(level, text));
+        self.command(id, Command::Log(level, text));
     }
 
     /// Tells peer and log what is wrong, and closes.
     fn fail(&mut self, id: ConnectionId, text: String, reason: Reason) {
-        self.order(id, Order::Fail(text));
-        self.order(id, Order::Close(reason));
+        self.command(id, Command::Fail(text));
+        self.command(id, Command::Close(reason));
     }
 
     /// Whether there are several connections to each server.

@@ -1,7 +1,7 @@
-//! What a reload does to routes (spec 05 §5.14). Only connections that cannot go on are closed.
+//! What a reload does to routes. Only connections that cannot go on are closed.
 
 use super::{
-    ConnectionId, Effect, Order, Phase, Place, Reason, Registered, Routes, Settings,
+    Command, ConnectionId, Effect, Phase, Place, Reason, Registered, Routes, Settings,
     spaced_info_line,
 };
 use crate::links::compression::{AfterReload, after_reload};
@@ -53,7 +53,7 @@ impl Routes {
 
     fn close(&mut self, id: ConnectionId, reason: Reason, now: Time) {
         self.unregister(id, now);
-        self.order(id, Order::Close(reason));
+        self.command(id, Command::Close(reason));
     }
 
     fn close_where(&mut self, reason: Reason, now: Time, closes: impl Fn(&Place) -> bool) {
@@ -65,17 +65,17 @@ impl Routes {
     }
 
     /// Gives an order to every pooled connection to a server.
-    pub(super) fn order_pool(&mut self, server_id: &str, order: &Order) {
+    pub(super) fn order_pool(&mut self, server_id: &str, command: &Command) {
         let pool = self.remotes.get(server_id).map(|remote| remote.pool.clone());
         for id in pool.into_iter().flat_map(|pool| pool.into_values()) {
-            self.order(id, order.clone());
+            self.command(id, command.clone());
         }
     }
 
     /// Tells the pooled connections to a server which accounts have their own.
     pub(super) fn follow_dedicated(&mut self, server_id: &str) {
         let Some(remote) = self.remotes.get(server_id) else { return };
-        self.order_pool(server_id, &Order::Follow(remote.accounts.keys().cloned().collect()));
+        self.order_pool(server_id, &Command::Follow(remote.accounts.keys().cloned().collect()));
     }
 
     fn change_pinned_accounts(&mut self, before: &[String], now: Time) {
@@ -109,17 +109,17 @@ impl Routes {
             route_acc_add_reqid: format!("{:x}", self.random.below(u64::MAX)),
             ..Info::default()
         };
-        self.order_pool(server_id, &Order::Send(spaced_info_line(&request)));
+        self.order_pool(server_id, &Command::Send(spaced_info_line(&request)));
         self.reach_back(server_id);
     }
 
     fn change_compression(&mut self, now: Time) {
         let configured = self.settings.compression;
         for (id, _) in self.registered() {
-            let agreed = self.connections.get(&id).and_then(|connection| connection.compression);
-            match after_reload(agreed.unwrap_or_default(), configured) {
+            let committed = self.connections.get(&id).and_then(|connection| connection.compression);
+            match after_reload(committed.unwrap_or_default(), configured) {
                 AfterReload::Keep => {}
-                AfterReload::ChangeLevel => self.order(id, Order::ChangeLevel(configured)),
+                AfterReload::ChangeLevel => self.command(id, Command::ChangeLevel(configured)),
                 AfterReload::Reconnect => self.close(id, Reason::RouteRemoved, now),
             }
         }
@@ -132,8 +132,8 @@ impl Routes {
                 self.close(id, Reason::RouteRemoved, now);
             } else {
                 // The peer answers with the interest that it was refused before.
-                self.order(id, Order::ApplyPermissions);
-                self.order(id, Order::Send(line.clone()));
+                self.command(id, Command::ApplyPermissions);
+                self.command(id, Command::Send(line.clone()));
             }
         }
     }

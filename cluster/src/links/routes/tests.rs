@@ -25,19 +25,19 @@ fn accepting(settings: Settings) -> (Routes, ConnectionId) {
     routes.accepted(id, "10.0.0.2:5000", NOW);
     let connect = PeerConnect { cluster: "C".to_owned(), headers: true, ..PeerConnect::default() };
     routes.connect(id, &connect, true, NOW);
-    routes.take_orders(id);
+    routes.take_commands(id);
     (routes, id)
 }
 
 use parser::link::PeerConnect;
 
-fn closed_for(orders: &[Order]) -> Option<(Option<&str>, Reason)> {
-    let text = orders.iter().find_map(|order| match order {
-        Order::Fail(text) => Some(text.as_str()),
+fn closed_for(commands: &[Command]) -> Option<(Option<&str>, Reason)> {
+    let text = commands.iter().find_map(|command| match command {
+        Command::Fail(text) => Some(text.as_str()),
         _ => None,
     });
-    orders.iter().find_map(|order| match order {
-        Order::Close(reason) => Some((text, *reason)),
+    commands.iter().find_map(|command| match command {
+        Command::Close(reason) => Some((text, *reason)),
         _ => None,
     })
 }
@@ -85,7 +85,7 @@ fn who_does_not_belong_here_is_refused_with_the_words_of_the_reference() {
         let (mut routes, id) = (Routes::new(settings("A"), 1), ConnectionId(1));
         routes.accepted(id, "10.0.0.2:5000", NOW);
         routes.connect(id, &connect, true, NOW);
-        assert_eq!(closed_for(&routes.take_orders(id)), Some((Some(text), reason)));
+        assert_eq!(closed_for(&routes.take_commands(id)), Some((Some(text), reason)));
     }
 }
 
@@ -97,7 +97,7 @@ fn a_name_that_was_made_up_gives_way() {
     routes.accepted(id, "10.0.0.2:5000", NOW);
     let connect = PeerConnect { cluster: "B".to_owned(), ..PeerConnect::default() };
     routes.connect(id, &connect, true, NOW);
-    assert_eq!(closed_for(&routes.take_orders(id)), None);
+    assert_eq!(closed_for(&routes.take_commands(id)), None);
     assert!(routes.take_effects().contains(&Effect::Named("B".to_owned())));
     assert!(!routes.settings().info.cluster_dynamic, "somebody has chosen the name");
 }
@@ -122,8 +122,8 @@ fn wrong_places_are_refused() {
     for (info, text) in table {
         let (mut routes, id) = accepting(settings("A"));
         routes.info(id, info, NOW);
-        let orders = routes.take_orders(id);
-        assert_eq!(closed_for(&orders), Some((Some(text), Reason::ProtocolViolation)));
+        let commands = routes.take_commands(id);
+        assert_eq!(closed_for(&commands), Some((Some(text), Reason::ProtocolViolation)));
     }
 }
 
@@ -132,12 +132,12 @@ fn a_server_without_pools_has_one_connection_for_everything() {
     let (mut routes, id) = accepting(settings("A"));
     let info = Info { server_id: "X".to_owned(), ..Info::default() };
     routes.info(id, info.clone(), NOW);
-    let orders = routes.take_orders(id);
-    let registered = orders.iter().find_map(|order| match order {
-        Order::Register(registration) => Some(registration.place.clone()),
+    let commands = routes.take_commands(id);
+    let registered = commands.iter().find_map(|command| match command {
+        Command::Register(registration) => Some(registration.place.clone()),
         _ => None,
     });
-    assert_eq!(registered, Some(Place::Everything), "{orders:?}");
+    assert_eq!(registered, Some(Place::Everything), "{commands:?}");
     let second = ConnectionId(2);
     routes.accepted(second, "10.0.0.2:5001", NOW);
     routes.connect(
@@ -146,9 +146,9 @@ fn a_server_without_pools_has_one_connection_for_everything() {
         true,
         NOW,
     );
-    routes.take_orders(second);
+    routes.take_commands(second);
     routes.info(second, info, NOW);
-    let duplicate = closed_for(&routes.take_orders(second)).map(|(_, reason)| reason);
+    let duplicate = closed_for(&routes.take_commands(second)).map(|(_, reason)| reason);
     assert_eq!(duplicate, Some(Reason::DuplicateRoute));
 }
 
@@ -157,7 +157,7 @@ fn a_connection_that_the_peer_has_given_up_is_replaced() {
     let (mut routes, id) = accepting(settings("A"));
     let info = Info { route_pool_idx: 1, ..settings("B").info };
     routes.info(id, info.clone(), NOW);
-    routes.take_orders(id);
+    routes.take_commands(id);
     let again = ConnectionId(2);
     routes.accepted(again, "10.0.0.2:5001", NOW);
     routes.connect(
@@ -167,8 +167,8 @@ fn a_connection_that_the_peer_has_given_up_is_replaced() {
         NOW,
     );
     routes.info(again, info, NOW);
-    assert_eq!(closed_for(&routes.take_orders(id)).map(|c| c.1), Some(Reason::DuplicateRoute));
-    assert_eq!(closed_for(&routes.take_orders(again)), None);
+    assert_eq!(closed_for(&routes.take_commands(id)).map(|c| c.1), Some(Reason::DuplicateRoute));
+    assert_eq!(closed_for(&routes.take_commands(again)), None);
     assert_eq!(routes.connection_count(), 1);
 }
 
@@ -200,9 +200,9 @@ fn a_route_that_is_removed_is_not_completed() {
     });
     let id = ConnectionId(1);
     routes.dialed(id, dial.expect("an attempt"), "10.0.0.2:6222", NOW);
-    routes.take_orders(id);
+    routes.take_commands(id);
     routes.set_routes(Vec::new(), NOW);
-    assert_eq!(closed_for(&routes.take_orders(id)), Some((None, Reason::RouteRemoved)));
+    assert_eq!(closed_for(&routes.take_commands(id)), Some((None, Reason::RouteRemoved)));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::{ConnectionId, Event, World, name};
 use crate::links::forwarding::{Served, Side, Source, Target, serve_group, takes};
-use crate::links::interest::{RouteTeller, Subscribed};
+use crate::links::interest::{RouteInterestEncoder, Subscribed};
 use crate::links::routes::Place;
 use parser::link::Op;
 use parser::link::encode::{MAX_LINE_BYTES, MessageLine};
@@ -84,7 +84,7 @@ impl Accounts {
 /// The interest that a connection has sent and received.
 #[derive(Default)]
 pub(super) struct EndInterest {
-    teller: RouteTeller,
+    encoder: RouteInterestEncoder,
     readers: Vec<(&'static str, Reader)>,
     told: BTreeMap<(String, String, Option<String>), Arc<Sub>>,
 }
@@ -135,21 +135,22 @@ pub(super) fn owned(op: Op<'_>) -> Traffic {
 }
 
 impl World {
-    pub(super) fn begin_telling(&mut self, at: usize, id: ConnectionId) {
+    pub(super) fn begin_sending_interest(&mut self, at: usize, id: ConnectionId) {
         let server = &mut self.servers[at];
         let (Some(routes), Some(end)) = (&server.routes, server.ends.get_mut(&id)) else { return };
         let Some(registration) = &end.registration else { return };
-        end.interest.teller = RouteTeller::new(registration, routes.settings().permissions());
+        end.interest.encoder =
+            RouteInterestEncoder::new(registration, routes.settings().permissions());
         for account in ACCOUNTS {
             if routes.settings().tells(account, &registration.place) {
                 let reader = server.accounts.get(account).tally.add_reader();
                 end.interest.readers.push((account, reader));
             }
         }
-        self.news(at);
+        self.update(at);
     }
 
-    pub(super) fn end_telling(&mut self, at: usize, interest: EndInterest) {
+    pub(super) fn end_sending_interest(&mut self, at: usize, interest: EndInterest) {
         let accounts = &mut self.servers[at].accounts;
         for (account, reader) in interest.readers {
             accounts.get(account).tally.remove_reader(reader);
@@ -157,29 +158,29 @@ impl World {
         for ((account, ..), sub) in interest.told {
             accounts.get(&account).remove(&sub);
         }
-        self.news(at);
+        self.update(at);
     }
 
     /// Subscriptions have changed: others are told soon.
-    fn news(&mut self, at: usize) {
+    fn update(&mut self, at: usize) {
         if !std::mem::replace(&mut self.servers[at].tells, true) {
             let soon = self.now + self.random.between((Duration::ZERO, Duration::from_millis(5)));
             self.schedule(soon, Event::Tell(at));
         }
     }
 
-    pub(super) fn tell(&mut self, at: usize) {
+    pub(super) fn notify(&mut self, at: usize) {
         let server = &mut self.servers[at];
         server.tells = false;
         let mut lines = Vec::new();
         for (id, end) in &mut server.ends {
             let mut out = Vec::new();
             for (account, reader) in &end.interest.readers {
-                let teller = &end.interest.teller;
+                let encoder = &end.interest.encoder;
                 while server.accounts.get(account).tally.read(reader, 3, |change| {
                     let (subject, queue) = (change.like.subject(), change.like.queue());
                     let what = Subscribed { subject, queue, origin: b"" };
-                    teller.tell(&mut out, account, &what, change.counts.own, change.known)
+                    encoder.notify(&mut out, account, &what, change.counts.own, change.known)
                 }) {}
             }
             if !out.is_empty() {
@@ -222,7 +223,7 @@ impl World {
                 let account = self.servers[at].accounts.get(account);
                 account.add(&sub);
                 account.clients.push(sub);
-                self.news(at);
+                self.update(at);
             }
             2 => {
                 let count = self.servers[at].accounts.get(account).clients.len();
@@ -231,7 +232,7 @@ impl World {
                     let account = self.servers[at].accounts.get(account);
                     let sub = account.clients.swap_remove(gone);
                     account.remove(&sub);
-                    self.news(at);
+                    self.update(at);
                 }
             }
             _ => {

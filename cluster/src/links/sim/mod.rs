@@ -12,10 +12,10 @@ mod messages;
 mod wire;
 
 use crate::links::heartbeat::{Beat, Heartbeat};
-use crate::links::routes::{Dial, Effect, Order, Place, Registration, Routes, Settings};
+use crate::links::routes::{Command, Dial, Effect, Place, Registration, Routes, Settings};
 use crate::links::{ConnectionId, Endpoint, Reason};
 use crate::raft::Time;
-use jetstream::random::Random;
+use jetstream::util::random::Random;
 use messages::{Accounts, EndInterest, Journal};
 use parser::link::{Info, Op, PeerConnect};
 use std::cmp::Reverse;
@@ -198,7 +198,7 @@ impl World {
         self.servers[at].tick = None;
         self.forget_clients(at);
         for (_, end) in std::mem::take(&mut self.servers[at].ends) {
-            self.end_telling(at, end.interest);
+            self.end_sending_interest(at, end.interest);
             self.transmit(end.wire, end.side, None);
         }
     }
@@ -220,7 +220,7 @@ impl World {
             }
             for effect in effects {
                 match effect {
-                    Effect::Wake(id) => self.follow_orders(at, id),
+                    Effect::Wake(id) => self.run_commands(at, id),
                     Effect::Dial(dial, to) => {
                         self.say(|| format!("{} dials {} {dial:?}", name(at), to.address));
                         let starts = self.servers[at].starts;
@@ -242,41 +242,43 @@ impl World {
         }
     }
 
-    fn follow_orders(&mut self, at: usize, id: ConnectionId) {
+    fn run_commands(&mut self, at: usize, id: ConnectionId) {
         let Some(routes) = &mut self.servers[at].routes else { return };
-        for order in routes.take_orders(id) {
-            self.say(|| match &order {
-                Order::Send(bytes) => format!("{} {id:?} sends {}", name(at), bytes.escape_ascii()),
-                order => format!("{} {id:?} {order:?}", name(at)),
+        for command in routes.take_commands(id) {
+            self.say(|| match &command {
+                Command::Send(bytes) => {
+                    format!("{} {id:?} sends {}", name(at), bytes.escape_ascii())
+                }
+                command => format!("{} {id:?} {command:?}", name(at)),
             });
             let Some(end) = self.servers[at].ends.get_mut(&id) else { return };
-            match order {
-                Order::Send(bytes) => self.send(at, id, bytes),
-                Order::Ping => {
+            match command {
+                Command::Send(bytes) => self.send(at, id, bytes),
+                Command::Ping => {
                     end.heart.pinged(self.now);
                     self.send(at, id, parser::encode::PING.to_vec());
                 }
-                Order::Compress(_) => {
+                Command::Compress(_) => {
                     end.compressed = true;
                     end.inbound.scramble();
                 }
-                Order::Register(registration) => {
+                Command::Register(registration) => {
                     end.inbound.rules.one_account = matches!(registration.place, Place::Account(_));
                     end.registration = Some(*registration);
-                    self.begin_telling(at, id);
+                    self.begin_sending_interest(at, id);
                 }
-                Order::Fail(text) => {
+                Command::Fail(text) => {
                     let mut line = Vec::new();
                     parser::encode::error_line(&mut line, text.as_bytes());
                     self.send(at, id, line);
                 }
-                Order::Close(reason) => self.close(at, id, Some(reason)),
-                Order::TellAgain
-                | Order::ForgetAccount(_)
-                | Order::Follow(_)
-                | Order::ApplyPermissions
-                | Order::ChangeLevel(_)
-                | Order::Log(..) => {}
+                Command::Close(reason) => self.close(at, id, Some(reason)),
+                Command::Resend
+                | Command::ForgetAccount(_)
+                | Command::Follow(_)
+                | Command::ApplyPermissions
+                | Command::ChangeLevel(_)
+                | Command::Log(..) => {}
             }
         }
     }
@@ -301,7 +303,7 @@ impl World {
     fn close(&mut self, at: usize, id: ConnectionId, reason: Option<Reason>) {
         let Some(end) = self.servers[at].ends.remove(&id) else { return };
         self.say(|| format!("{} {id:?} closed: {reason:?}", name(at)));
-        self.end_telling(at, end.interest);
+        self.end_sending_interest(at, end.interest);
         self.transmit(end.wire, end.side, None);
         self.with(at, |routes, now| routes.closed(id, now));
     }
@@ -360,7 +362,7 @@ impl World {
         let Some((at, id)) = self.wires.get(&wire).map(|line| line.ends[side]) else { return };
         let Some(bytes) = bytes else { return self.close(at, id, None) };
         let Some(end) = self.servers[at].ends.get_mut(&id) else { return };
-        end.heart.heard();
+        end.heart.on_message();
         end.inbound.add(bytes);
         while let Some(end) = self.servers[at].ends.get_mut(&id) {
             let op = end.inbound.next(|op| match op {
@@ -424,7 +426,7 @@ impl World {
                     self.with(server, |routes, now| routes.tick(now));
                 }
                 Some(Event::Beat(server, id)) => self.beat(server, id),
-                Some(Event::Tell(server)) => self.tell(server),
+                Some(Event::Tell(server)) => self.notify(server),
                 Some(Event::Arrive { wire, side, bytes }) => self.arrive(wire, side, bytes),
                 Some(Event::Dialed { server, starts, dial, to })
                     if self.servers[server].starts == starts

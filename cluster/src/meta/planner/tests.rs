@@ -1,4 +1,4 @@
-//! What the planner records of a change under way (spec 10a §3, §6).
+//! What the planner records of a change under way.
 
 use super::*;
 use crate::meta::assignment::Requester;
@@ -6,7 +6,7 @@ use crate::meta::nodes::Nodes;
 use crate::meta::placement::{Loads, Rules};
 use jetstream::config::Placement;
 use jetstream::config::RetentionPolicy::{Interest, Limits};
-use jetstream::time::DateTime;
+use jetstream::util::time::DateTime;
 
 /// The peers that the letters stand for.
 fn peers(letters: &str) -> Vec<PeerId> {

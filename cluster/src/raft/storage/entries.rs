@@ -1,5 +1,5 @@
 //! The entries of one group in a message store: each append entry, as it was sent, is a message
-//! without subject whose sequence is the entry's index (spec 08a §4).
+//! without subject whose sequence is the entry's index.
 //!
 //! A log needs only the contiguous entries after its snapshot. Older entries are kept for lagging members as long
 //! as that is cheap.
@@ -9,23 +9,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jetstream::config::{StorageType, StreamConfig};
-use jetstream::error::{StoreError, StoreResult};
-use jetstream::filestore::{FileStore, FileStoreOptions};
-use jetstream::memstore::MemoryStore;
 use jetstream::metadata::Metadata;
+use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::file::{FileStore, FileStoreOptions};
+use jetstream::store::memory::MemoryStore;
 use jetstream::store::{DiscardNewCheck, NewMessage, Store, StoreEffect};
-use jetstream::time::Timestamp;
 use jetstream::types::{StreamSequence, StreamState};
+use jetstream::util::time::Timestamp;
 
-use super::home::Home;
 use super::journal::Recorded;
+use super::location::LogLocation;
 use crate::raft::types::{Index, LogSummary, Position, Record};
 
 /// The block sizes of the reference.
 const META_BLOCK: u64 = 1 << 20;
 const BLOCK: u64 = 4 << 20;
 /// Once compacted entries exceed this many bytes, they are removed even if that takes more than deleting files.
-const MOST_STALE: u64 = 256 << 10;
+const MAX_STALE: u64 = 256 << 10;
 /// Sequences have two bits for other uses in the files.
 const LAST_INDEX: Index = Index((1 << 62) - 2);
 /// Bytes of loaded blocks. A log is read from one end to the other, if at all.
@@ -33,7 +33,7 @@ const CACHE: usize = 1 << 20;
 
 /// The message store that holds a group's log entries.
 pub(super) struct Entries {
-    home: Arc<Home>,
+    location: Arc<LogLocation>,
     /// `None` while nobody uses it: a store takes several times the memory of everything else.
     store: Option<Stored>,
     warnings: Vec<String>,
@@ -77,7 +77,7 @@ pub(super) struct Tail {
 
 impl fmt::Debug for Entries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entries").field("home", &self.home).finish_non_exhaustive()
+        f.debug_struct("Entries").field("home", &self.location).finish_non_exhaustive()
     }
 }
 
@@ -92,9 +92,13 @@ pub(super) fn check(index: Index) -> StoreResult<()> {
 
 impl Entries {
     /// Opens the store of a group, or makes one.
-    pub fn open(home: &Arc<Home>, metadata: Metadata, now: Timestamp) -> StoreResult<Entries> {
-        let store = Some(open_store(home, metadata, now)?);
-        let mut entries = Entries { home: home.clone(), store, warnings: Vec::new() };
+    pub fn open(
+        location: &Arc<LogLocation>,
+        metadata: Metadata,
+        now: Timestamp,
+    ) -> StoreResult<Entries> {
+        let store = Some(open_store(location, metadata, now)?);
+        let mut entries = Entries { location: location.clone(), store, warnings: Vec::new() };
         entries.drain();
         Ok(entries)
     }
@@ -103,7 +107,7 @@ impl Entries {
     fn store(&mut self, now: Timestamp) -> StoreResult<&mut Stored> {
         if self.store.is_none() {
             // Labels are written once.
-            self.store = Some(open_store(&self.home, Metadata::default(), now)?);
+            self.store = Some(open_store(&self.location, Metadata::default(), now)?);
         }
         self.store.as_mut().ok_or(StoreError::Closed)
     }
@@ -144,7 +148,7 @@ impl Entries {
 
     /// Adds a warning about this log.
     pub fn warn(&mut self, text: &str) {
-        self.warnings.push(format!("RAFT [{}] {text}", self.home.group));
+        self.warnings.push(format!("RAFT [{}] {text}", self.location.group));
     }
 
     /// Takes the warnings collected since the last call.
@@ -265,7 +269,7 @@ impl Entries {
     }
 
     /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks, to keep entries
-    /// for lagging members, unless the snapshot covers the whole log and it exceeds `MOST_STALE`.
+    /// for lagging members, unless the snapshot covers the whole log and it exceeds `MAX_STALE`.
     pub fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
         let end = self.bounds(now)?.1;
         let behind = sequence(last.next());
@@ -273,7 +277,7 @@ impl Entries {
             Stored::Memory(_) => behind,
             Stored::File(store) => {
                 let held = store.utilization().map_or(0, |(raw, _)| raw);
-                if last >= end && held > MOST_STALE {
+                if last >= end && held > MAX_STALE {
                     behind
                 } else {
                     store.start_of_block(behind.min(sequence(end)))
@@ -326,18 +330,18 @@ impl Entries {
     }
 }
 
-fn open_store(home: &Home, metadata: Metadata, now: Timestamp) -> StoreResult<Stored> {
-    let (name, storage) = (home.group.clone(), home.storage);
+fn open_store(location: &LogLocation, metadata: Metadata, now: Timestamp) -> StoreResult<Stored> {
+    let (name, storage) = (location.group.clone(), location.storage);
     let config = StreamConfig { name, storage, metadata, ..StreamConfig::default() };
     if storage == StorageType::Memory {
         return Ok(Stored::Memory(Box::new(MemoryStore::new(config)?)));
     }
-    let (disk, dir, random) = (home.disk.clone(), home.dir.clone(), (home.secrets)());
+    let (disk, dir, random) = (location.disk.clone(), location.dir.clone(), (location.secrets)());
     let mut options = FileStoreOptions::new(disk, dir, now.to_date_time(), random);
-    options.block_size = if home.group == "_meta_" { META_BLOCK } else { BLOCK };
+    options.block_size = if location.group == "_meta_" { META_BLOCK } else { BLOCK };
     options.cache_bytes = CACHE;
     options.keeps_damage_as_gap = true;
-    options.encryption = super::encryption(home.keys.as_ref(), &home.group);
+    options.encryption = super::encryption(location.keys.as_ref(), &location.group);
     let store = FileStore::open(options, config, now).map_err(|error| error.0)?;
     Ok(Stored::File(Box::new(store)))
 }

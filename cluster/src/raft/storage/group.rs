@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use jetstream::config::StorageType;
 use jetstream::disk::remove_dir_if_exists;
-use jetstream::error::{StoreError, StoreResult};
-use jetstream::filestore::disk_error;
-use jetstream::time::Timestamp;
+use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::file::disk_error;
+use jetstream::util::time::Timestamp;
 
 use super::LogOptions;
 use super::entries::{self, Entries};
-use super::home::Home;
 use super::journal::{Frame, Lease, Recorded};
+use super::location::LogLocation;
 use super::mark::MarkFile;
 use super::snapshots::SnapshotFiles;
 use super::votes::{Content, VoteFiles};
@@ -29,7 +29,7 @@ const LEASE_WITHIN: Duration = Duration::from_secs(16);
 /// The files of one group. Every call may wait for the disk.
 #[derive(Debug)]
 pub(super) struct GroupFiles {
-    home: Arc<Home>,
+    location: Arc<LogLocation>,
     entries: Entries,
     snapshots: SnapshotFiles,
     votes: VoteFiles,
@@ -44,7 +44,7 @@ pub(super) struct GroupFiles {
     leased_at: Timestamp,
 }
 
-/// How much upkeep a group's files still need.
+/// How much maintenance a group's files still need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rest {
     /// The journal is needed, or the mark is behind.
@@ -62,7 +62,7 @@ impl GroupFiles {
         // A log in memory is lost with every restart, and a new member has nothing to lose.
         if recovered.condition != Condition::Sound
             && recovered.hard_state != HardState::default()
-            && files.home.storage == StorageType::File
+            && files.location.storage == StorageType::File
         {
             files
                 .entries
@@ -80,15 +80,16 @@ impl GroupFiles {
     ) -> StoreResult<(GroupFiles, Recovered, usize)> {
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
         let LogOptions { disk, dir, group, storage, keys, secrets, .. } = options;
-        let home = Arc::new(Home { disk, dir, group, storage, keys, secrets });
+        let location = Arc::new(LogLocation { disk, dir, group, storage, keys, secrets });
         let is_kept = storage == StorageType::File;
-        let mut entries = Entries::open(&home, metadata, now)?;
+        let mut entries = Entries::open(&location, metadata, now)?;
         if !is_kept {
-            prepare_memory_group(&home).map_err(|error| disk_error("create", &home.dir, &error))?;
+            prepare_memory_group(&location)
+                .map_err(|error| disk_error("create", &location.dir, &error))?;
         }
-        let votes = VoteFiles::open(&home)?;
-        let mark = MarkFile::open(&home);
-        let (snapshots, found) = SnapshotFiles::open(&home)?;
+        let votes = VoteFiles::open(&location)?;
+        let mark = MarkFile::open(&location);
+        let (snapshots, found) = SnapshotFiles::open(&location)?;
         let start = snapshots.last();
         // Make the directory durable before any vote or entry is stored in it.
         entries.sync(now)?;
@@ -122,7 +123,7 @@ impl GroupFiles {
             promised.condition = condition.with(Damage { mark: tail.end, votes_lost: false });
         }
         let mut files = GroupFiles {
-            home,
+            location,
             entries,
             snapshots,
             votes,
@@ -171,10 +172,11 @@ impl GroupFiles {
     ) -> StoreResult<()> {
         if let LogWrite::HardState(state) = write {
             self.promised.hard_state = Some(*state);
-            return shared.map_or(Ok(()), |frame| frame.add_hard_state(&self.home.group, state));
+            return shared
+                .map_or(Ok(()), |frame| frame.add_hard_state(&self.location.group, state));
         }
         if let (LogWrite::Append(record), Some(frame)) = (write, shared) {
-            frame.add_entry(&self.home.group, record)?;
+            frame.add_entry(&self.location.group, record)?;
             return self.append(record, now);
         }
         // The log must never have a term that `tav.idx` does not know.
@@ -278,7 +280,7 @@ impl GroupFiles {
             && !self.leases.iter().any(|lease| lease.is_recalled())
     }
 
-    /// Notes that the log is durable up to its end, in its own files or in the journal.
+    /// Records that the log is durable up to its end, in its own files or in the journal.
     pub fn write_mark(&mut self) {
         // Without a mark, a later loss goes unnoticed. That is no reason to stop the group.
         let _ = self.mark.write(self.end);
@@ -287,7 +289,7 @@ impl GroupFiles {
     /// A time between half of `longest` and `longest` that differs from group to group, so that
     /// groups that were used together do not ask for the disk together.
     pub fn staggered(&self, longest: Duration) -> Duration {
-        longest / 2 + longest / 2 / 256 * u32::from(self.home.seed() as u8)
+        longest / 2 + longest / 2 / 256 * u32::from(self.location.seed() as u8)
     }
 
     /// What [`GroupFiles::settle`] has to do, and how soon.
@@ -333,7 +335,7 @@ impl GroupFiles {
     /// Removes the group's directory.
     pub fn delete(mut self: Box<Self>) -> StoreResult<()> {
         self.leases.drain(..).for_each(|lease| lease.give_back());
-        let Home { disk, dir, .. } = &*self.home;
+        let LogLocation { disk, dir, .. } = &*self.location;
         remove_dir_if_exists(disk.as_ref(), dir)
             .and_then(|_| dir.parent().map_or(Ok(()), |above| disk.sync_dir(above)))
             .map_err(|error| disk_error("remove", dir, &error))
@@ -358,8 +360,8 @@ fn latest(known: Option<HardState>, recorded: Option<HardState>) -> Option<HardS
 }
 
 /// A group in memory has a directory for term, vote and members. Its snapshots went with its log.
-fn prepare_memory_group(home: &Home) -> io::Result<()> {
-    let Home { disk, dir, .. } = home;
+fn prepare_memory_group(location: &LogLocation) -> io::Result<()> {
+    let LogLocation { disk, dir, .. } = location;
     remove_dir_if_exists(disk.as_ref(), &dir.join("snapshots"))?;
     let missing: Vec<&Path> = dir.ancestors().take_while(|above| !disk.exists(above)).collect();
     disk.create_dir_all(dir)?;

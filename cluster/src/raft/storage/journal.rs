@@ -1,4 +1,4 @@
-//! A journal shared by many groups, so that concurrent writes need only one sync (CLUSTER.md §4).
+//! A journal shared by many groups, so that concurrent writes need only one sync.
 //!
 //! A [`Journal`] runs the jobs of many logs together: their entries, terms and votes go to the
 //! logs, unsynced, and to the journal, which is synced once. When the journal has begun a new part,
@@ -40,13 +40,13 @@ use jetstream::disk::{
     DiskFile, Durability, OpenMode, SharedDisk, remove_dir_if_exists, remove_file_if_exists,
     written_len,
 };
-use jetstream::error::{StoreError, StoreResult};
-use jetstream::filestore::disk_error;
-use jetstream::filestore::encryption::{AssetKey, EncryptionConfig};
 use jetstream::metadata::Metadata;
-use jetstream::server::{Keys, Secrets, Spread};
+use jetstream::shard::{Keys, ParallelFor, Secrets};
 use jetstream::store::RandomSource;
-use jetstream::time::Timestamp;
+use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::file::disk_error;
+use jetstream::store::file::encryption::{AssetKey, EncryptionConfig};
+use jetstream::util::time::Timestamp;
 use xxhash_rust::xxh64::{Xxh64, xxh64};
 
 use super::group::GroupFiles;
@@ -151,7 +151,7 @@ pub struct JournalOptions {
     /// Randomness for keys and nonces.
     pub secrets: Secrets,
     /// The threads that replay the journal after a crash.
-    pub spread: Spread,
+    pub spread: ParallelFor,
 }
 
 impl JournalOptions {

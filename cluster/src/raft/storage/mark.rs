@@ -1,4 +1,4 @@
-//! `mark.idx`: the last position known to be synced, in the log's own files or in the journal (CLUSTER.md §2). The
+//! `mark.idx`: the last position known to be synced, in the log's own files or in the journal. The
 //! reference does not have this file.
 //!
 //! ```text
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use jetstream::disk::OpenMode;
 use xxhash_rust::xxh64::xxh64;
 
-use super::home::Home;
+use super::location::LogLocation;
 use crate::raft::types::Position;
 
 const FILE: &str = "mark.idx";
@@ -26,7 +26,7 @@ const SLOTS: u64 = 2;
 /// The mark of one group.
 #[derive(Debug)]
 pub(super) struct MarkFile {
-    home: Arc<Home>,
+    location: Arc<LogLocation>,
     /// The number of the latest mark.
     number: u64,
     marked: Position,
@@ -34,13 +34,13 @@ pub(super) struct MarkFile {
 
 impl MarkFile {
     /// Reads the latest mark. Where none can be read, none was written: (0, 0).
-    pub fn open(home: &Arc<Home>) -> MarkFile {
-        let content = home.disk.read(&home.dir.join(FILE)).unwrap_or_default();
-        let seed = home.seed();
+    pub fn open(location: &Arc<LogLocation>) -> MarkFile {
+        let content = location.disk.read(&location.dir.join(FILE)).unwrap_or_default();
+        let seed = location.seed();
         let (slots, _) = content.as_chunks::<SLOT_LEN>();
         let latest = slots.iter().take(SLOTS as usize).filter_map(|slot| decode(slot, seed)).max();
         let (number, marked) = latest.unwrap_or((0, Position::START));
-        MarkFile { home: home.clone(), number, marked }
+        MarkFile { location: location.clone(), number, marked }
     }
 
     /// The latest mark; (0, 0) without one.
@@ -48,7 +48,7 @@ impl MarkFile {
         self.marked
     }
 
-    /// Notes that the log is synced up to `position`. Where that fails, it is not tried again for
+    /// Records that the log is synced up to `position`. Where that fails, it is not tried again for
     /// this position.
     pub fn write(&mut self, position: Position) -> io::Result<()> {
         if position == self.marked {
@@ -61,9 +61,9 @@ impl MarkFile {
         for (place, field) in slot.chunks_exact_mut(8).zip(fields) {
             place.copy_from_slice(&field.to_le_bytes());
         }
-        let sum = xxh64(&slot[..SLOT_LEN - 8], self.home.seed());
+        let sum = xxh64(&slot[..SLOT_LEN - 8], self.location.seed());
         slot[SLOT_LEN - 8..].copy_from_slice(&sum.to_le_bytes());
-        let file = self.home.disk.open(&self.home.dir.join(FILE), OpenMode::Create)?;
+        let file = self.location.disk.open(&self.location.dir.join(FILE), OpenMode::Create)?;
         file.write_at(&slot, self.number % SLOTS * SLOT_LEN as u64)
     }
 }

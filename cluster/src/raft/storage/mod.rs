@@ -1,4 +1,4 @@
-//! The durable log of a RAFT group (spec 08a §4, spec 06 §2.1; CLUSTER.md §2 and §4).
+//! The durable log of a RAFT group.
 //!
 //! A [`GroupLog`] belongs to the engine's thread and never waits for the disk. It queues the engine's writes and
 //! reads. [`GroupLog::begin`] moves them and the group's files into a [`LogJob`], which any thread can run;
@@ -24,8 +24,8 @@
 
 mod entries;
 mod group;
-mod home;
 mod journal;
+mod location;
 mod mark;
 mod snapshots;
 #[cfg(test)]
@@ -39,12 +39,12 @@ use std::time::Duration;
 
 use jetstream::config::StorageType;
 use jetstream::disk::SharedDisk;
-use jetstream::error::{StoreError, StoreResult};
-use jetstream::filestore::encryption::{Cipher, EncryptionConfig};
 use jetstream::metadata::Metadata;
-use jetstream::server::{Keys, Secrets};
-use jetstream::time::Timestamp;
+use jetstream::shard::{Keys, Secrets};
+use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::store::file::encryption::{Cipher, EncryptionConfig};
 use jetstream::types::StreamState;
+use jetstream::util::time::Timestamp;
 
 use self::group::{GroupFiles, Rest};
 use super::types::{LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId};
@@ -54,8 +54,8 @@ use self::journal::{Frame, Lease};
 
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
-/// Upkeep falls due on these ticks, so that a thousand logs do not wake the server a thousand times a second.
-const UPKEEP_TICK_NANOS: i64 = 50_000_000;
+/// Maintenance falls due on these ticks, so that a thousand logs do not wake the server a thousand times a second.
+const MAINTENANCE_TICK_NANOS: i64 = 50_000_000;
 /// How long an idle log keeps its store open. A server may have ten thousand logs.
 const CLOSE_AFTER: Duration = Duration::from_secs(60);
 
@@ -160,7 +160,7 @@ impl GroupLog {
         !self.writes.is_empty() || !self.reads.is_empty()
     }
 
-    /// When to call [`GroupLog::begin`] for upkeep, even if nothing is queued.
+    /// When to call [`GroupLog::begin`] for maintenance, even if nothing is queued.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         self.files.as_ref().and(self.settle_at)
     }
@@ -170,23 +170,23 @@ impl GroupLog {
     pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
         // Also after the clock was set back.
         let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > CLOSE_AFTER;
-        let upkeep = match self.files.as_ref()? {
-            _ if !self.settle_at.is_some_and(is_due) => Upkeep::None,
-            files if files.may_keep_leases(now) => Upkeep::Mark,
-            _ => Upkeep::Settle,
+        let maintenance = match self.files.as_ref()? {
+            _ if !self.settle_at.is_some_and(is_due) => Maintenance::None,
+            files if files.may_keep_leases(now) => Maintenance::Mark,
+            _ => Maintenance::Settle,
         };
-        self.begin_with(now, upkeep)
+        self.begin_with(now, maintenance)
     }
 
     /// As [`GroupLog::begin`], for the last job before a clean stop: the log needs no journal after
     /// it.
     pub fn begin_last(&mut self, now: Timestamp) -> Option<LogJob> {
         let is_unsettled = self.settle_at.is_some() || !self.writes.is_empty();
-        self.begin_with(now, if is_unsettled { Upkeep::Settle } else { Upkeep::None })
+        self.begin_with(now, if is_unsettled { Maintenance::Settle } else { Maintenance::None })
     }
 
-    fn begin_with(&mut self, now: Timestamp, upkeep: Upkeep) -> Option<LogJob> {
-        if self.writes.is_empty() && self.reads.is_empty() && upkeep == Upkeep::None {
+    fn begin_with(&mut self, now: Timestamp, maintenance: Maintenance) -> Option<LogJob> {
+        if self.writes.is_empty() && self.reads.is_empty() && maintenance == Maintenance::None {
             return None;
         }
         let files = self.files.take()?;
@@ -203,7 +203,7 @@ impl GroupLog {
             reads: std::mem::take(&mut self.reads),
             through: self.taken,
             now,
-            upkeep,
+            maintenance,
             written: Ok(()),
             is_shared: false,
             events: Vec::new(),
@@ -212,11 +212,11 @@ impl GroupLog {
 
     /// Takes the files back from a completed job and returns its events.
     pub fn finish(&mut self, job: LogJob) -> Vec<LogEvent> {
-        let LogJob { mut files, written, events, upkeep, now, .. } = job;
+        let LogJob { mut files, written, events, maintenance, now, .. } = job;
         self.warnings.extend(files.take_warnings());
         match written {
             Ok(()) => {
-                let before = self.settle_at.filter(|_| upkeep == Upkeep::None);
+                let before = self.settle_at.filter(|_| maintenance == Maintenance::None);
                 self.settle_at = settle_at(&files, before, now);
                 if let Some(state) = files.state() {
                     self.state = state;
@@ -261,7 +261,7 @@ impl GroupLog {
     }
 }
 
-/// When the next upkeep job is due.
+/// When the next maintenance job is due.
 fn settle_at(files: &GroupFiles, before: Option<Timestamp>, now: Timestamp) -> Option<Timestamp> {
     let within = match files.rest() {
         Rest::Unsettled => SETTLE_WITHIN,
@@ -269,13 +269,13 @@ fn settle_at(files: &GroupFiles, before: Option<Timestamp>, now: Timestamp) -> O
         Rest::Closed => return None,
     };
     let due = now.saturating_add(files.staggered(within)).nanos();
-    let due = Timestamp::from_nanos(due - due.rem_euclid(UPKEEP_TICK_NANOS));
+    let due = Timestamp::from_nanos(due - due.rem_euclid(MAINTENANCE_TICK_NANOS));
     Some(before.map_or(due, |before| before.min(due)))
 }
 
 /// What a job does besides its writes and reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Upkeep {
+enum Maintenance {
     None,
     /// Writes the mark. The log goes on relying on the journal.
     Mark,
@@ -292,7 +292,7 @@ pub struct LogJob {
     /// The last write it includes.
     through: WriteId,
     now: Timestamp,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
     written: StoreResult<()>,
     /// The job's writes are synced through the journal.
     is_shared: bool,
@@ -305,13 +305,16 @@ impl LogJob {
     pub fn shares_syncs(&self) -> bool {
         let is_small =
             |write: &LogWrite| matches!(write, LogWrite::Append(_) | LogWrite::HardState(_));
-        self.upkeep != Upkeep::Settle && !self.writes.is_empty() && self.writes.iter().all(is_small)
+        self.maintenance != Maintenance::Settle
+            && !self.writes.is_empty()
+            && self.writes.iter().all(is_small)
     }
 
     /// Whether it syncs or reads the log's own files, and so would hold up jobs that share a sync.
     pub fn waits_for_own_files(&self) -> bool {
-        let only_marks =
-            self.upkeep == Upkeep::Mark && self.writes.is_empty() && self.reads.is_empty();
+        let only_marks = self.maintenance == Maintenance::Mark
+            && self.writes.is_empty()
+            && self.reads.is_empty();
         !self.shares_syncs() && !only_marks
     }
 
@@ -320,7 +323,7 @@ impl LogJob {
         let (files, now) = (&mut self.files, self.now);
         self.written =
             self.writes.iter().try_for_each(|write| files.carry_out(write, None, now)).and_then(
-                |()| match (self.upkeep == Upkeep::Settle, self.writes.is_empty()) {
+                |()| match (self.maintenance == Maintenance::Settle, self.writes.is_empty()) {
                     (true, _) => files.settle(now),
                     (false, true) => Ok(()),
                     (false, false) => files.sync(now),
@@ -359,7 +362,7 @@ impl LogJob {
             self.events.push(LogEvent::Failed(error.to_string()));
             return;
         }
-        if self.upkeep == Upkeep::Mark {
+        if self.maintenance == Maintenance::Mark {
             self.files.write_mark();
         }
         if !self.writes.is_empty() {

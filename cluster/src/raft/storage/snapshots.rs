@@ -1,4 +1,4 @@
-//! Snapshot files: `snapshots/snap.<term>.<index>` (spec 08a §4).
+//! Snapshot files: `snapshots/snap.<term>.<index>`.
 //!
 //! ```text
 //! 0 last term · 8 last index · 16 u32 length of members · 20 members · replicated state · checksum
@@ -13,11 +13,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jetstream::disk::{Durability, remove_file_if_exists};
-use jetstream::error::StoreResult;
-use jetstream::filestore::disk_error;
-use jetstream::filestore::record::{CHECKSUM_LEN, NamedHash};
+use jetstream::store::error::StoreResult;
+use jetstream::store::file::disk_error;
+use jetstream::store::file::record::{CHECKSUM_LEN, NamedHash};
 
-use super::home::Home;
+use super::location::LogLocation;
 use crate::raft::types::{Position, Snapshot};
 
 /// `EIO`: the disk has lost what was asked for. Any other error says nothing of the file.
@@ -26,7 +26,7 @@ const BAD_MEDIUM: i32 = 5;
 /// The snapshot files of one group.
 #[derive(Debug)]
 pub(super) struct SnapshotFiles {
-    home: Arc<Home>,
+    location: Arc<LogLocation>,
     /// The snapshot in force; (0, 0) without one.
     last: Position,
 }
@@ -45,12 +45,12 @@ impl SnapshotFiles {
     ///
     /// # Errors
     /// A directory or file that cannot be read now, which does not mean that it is damaged.
-    pub fn open(home: &Arc<Home>) -> StoreResult<(SnapshotFiles, FoundSnapshot)> {
-        let mut files = SnapshotFiles { home: home.clone(), last: Position::START };
+    pub fn open(location: &Arc<LogLocation>) -> StoreResult<(SnapshotFiles, FoundSnapshot)> {
+        let mut files = SnapshotFiles { location: location.clone(), last: Position::START };
         let mut found = FoundSnapshot { snapshot: None, damaged: None };
         for position in files.listed()?.into_iter().rev() {
             let path = files.path(position);
-            let content = match home.disk.read(&path) {
+            let content = match location.disk.read(&path) {
                 Ok(content) => Bytes::from(content),
                 Err(error) if error.raw_os_error() == Some(BAD_MEDIUM) => Bytes::new(),
                 Err(error) => return Err(disk_error("read", &path, &error)),
@@ -63,7 +63,7 @@ impl SnapshotFiles {
                     break;
                 }
                 Some(_) => {
-                    let _ = home.disk.remove_file(&files.path(position));
+                    let _ = location.disk.remove_file(&files.path(position));
                 }
                 None => found.damaged = found.damaged.or(Some(position)),
             }
@@ -72,13 +72,13 @@ impl SnapshotFiles {
     }
 
     fn dir(&self) -> PathBuf {
-        self.home.dir.join("snapshots")
+        self.location.dir.join("snapshots")
     }
 
     /// The snapshots there are, by name, ascending.
     fn listed(&self) -> StoreResult<Vec<Position>> {
         let dir = self.dir();
-        match self.home.disk.list(&dir) {
+        match self.location.disk.list(&dir) {
             Ok(entries) => {
                 let mut listed: Vec<Position> =
                     entries.iter().filter_map(|entry| position_of(&entry.name)).collect();
@@ -95,7 +95,7 @@ impl SnapshotFiles {
     }
 
     fn hash(&self) -> NamedHash {
-        NamedHash::new(&self.home.group)
+        NamedHash::new(&self.location.group)
     }
 
     /// Reads the content of a file; `None` if it is damaged.
@@ -112,7 +112,7 @@ impl SnapshotFiles {
 
     /// Reads the snapshot in force; `None` if there is none, or none that can be read.
     pub fn read(&self) -> Option<Snapshot> {
-        let content = self.home.disk.read(&self.path(self.last)).ok()?;
+        let content = self.location.disk.read(&self.path(self.last)).ok()?;
         self.decode(Bytes::from(content)).filter(|snapshot| snapshot.last == self.last)
     }
 
@@ -125,7 +125,7 @@ impl SnapshotFiles {
         content.extend_from_slice(&self.hash().sum(&content));
         let path = self.path(snapshot.last);
         self.make_dir()
-            .and_then(|()| self.home.disk.write_atomic(&path, &content, Durability::Synced))
+            .and_then(|()| self.location.disk.write_atomic(&path, &content, Durability::Synced))
             .map_err(|error| disk_error("write", &path, &error))?;
         self.last = snapshot.last;
         self.remove_all_but(snapshot.last);
@@ -133,12 +133,12 @@ impl SnapshotFiles {
     }
 
     fn make_dir(&self) -> io::Result<()> {
-        let (disk, dir) = (&self.home.disk, self.dir());
+        let (disk, dir) = (&self.location.disk, self.dir());
         if disk.exists(&dir) {
             return Ok(());
         }
         disk.create_dir_all(&dir)?;
-        disk.sync_dir(&self.home.dir)
+        disk.sync_dir(&self.location.dir)
     }
 
     /// Removes every snapshot. It is durable when this returns.
@@ -146,10 +146,10 @@ impl SnapshotFiles {
         self.last = Position::START;
         for position in self.listed()? {
             let path = self.path(position);
-            remove_file_if_exists(self.home.disk.as_ref(), &path)
+            remove_file_if_exists(self.location.disk.as_ref(), &path)
                 .map_err(|error| disk_error("remove", &path, &error))?;
         }
-        let (disk, dir) = (&self.home.disk, self.dir());
+        let (disk, dir) = (&self.location.disk, self.dir());
         match disk.sync_dir(&dir) {
             Err(error) if disk.exists(&dir) => Err(disk_error("sync", &dir, &error)),
             _ => Ok(()),
@@ -158,7 +158,7 @@ impl SnapshotFiles {
 
     /// Removes all other snapshot files. Failures are harmless, because the latest snapshot wins.
     fn remove_all_but(&self, kept: Position) {
-        let (disk, dir) = (&self.home.disk, self.dir());
+        let (disk, dir) = (&self.location.disk, self.dir());
         let Ok(entries) = disk.list(&dir) else { return };
         for entry in entries {
             if position_of(&entry.name) != Some(kept) {

@@ -1,8 +1,8 @@
 //! Logs on a disk that crashes at every call, flips every bit and fills up.
 
 mod damage;
+mod journal;
 mod model;
-mod sharing;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) fn secrets() -> Secrets {
     Arc::new(move || Box::new(Counter(next.fetch_add(1, Ordering::Relaxed))))
 }
 
-pub(super) fn spread() -> jetstream::server::Spread {
+pub(super) fn spread() -> jetstream::shard::ParallelFor {
     Arc::new(|count, call| (0..count).for_each(call))
 }
 

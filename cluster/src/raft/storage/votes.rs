@@ -1,5 +1,4 @@
-//! Term and vote (`tav.idx`) and the members (`peers.idx`), as the reference keeps them (spec 08a
-//! §4), and a copy of both that is ours alone.
+//! Term and vote (`tav.idx`) and the members (`peers.idx`), as the reference keeps them, and a copy of both that is ours alone.
 //!
 //! The reference's files have no checksum, and a flipped bit in them lets a member vote twice or
 //! count with the wrong quorum. `checked.idx` has the same content with a checksum, and the log's
@@ -19,11 +18,11 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 use jetstream::disk::{OpenMode, replace_together};
-use jetstream::error::StoreResult;
-use jetstream::filestore::disk_error;
+use jetstream::store::error::StoreResult;
+use jetstream::store::file::disk_error;
 use xxhash_rust::xxh64::xxh64;
 
-use super::home::Home;
+use super::location::LogLocation;
 use crate::raft::types::{Condition, Damage, HardState, PeerState, Position};
 
 const VERSION: u8 = 1;
@@ -33,7 +32,7 @@ const VOTES_LOST: u8 = 2;
 /// The files that hold a group's term, vote and members.
 #[derive(Debug)]
 pub(super) struct VoteFiles {
-    home: Arc<Home>,
+    location: Arc<LogLocation>,
     content: Content,
     /// What [`VoteFiles::write_unsynced`] has put into `tav.idx` since.
     unsynced: Option<HardState>,
@@ -55,12 +54,12 @@ impl VoteFiles {
     ///
     /// # Errors
     /// A file that is there and cannot be read now.
-    pub fn open(home: &Arc<Home>) -> StoreResult<VoteFiles> {
+    pub fn open(location: &Arc<LogLocation>) -> StoreResult<VoteFiles> {
         let mut files =
-            VoteFiles { home: home.clone(), content: Content::default(), unsynced: None };
+            VoteFiles { location: location.clone(), content: Content::default(), unsynced: None };
         let copy = files.read("checked.idx")?;
         let is_copied = copy.is_some();
-        let copy = copy.and_then(|copy| decode(&copy, home.seed()));
+        let copy = copy.and_then(|copy| decode(&copy, location.seed()));
         let term_and_vote = files.read("tav.idx")?.and_then(|tav| HardState::decode(&tav));
         let peers = files.read("peers.idx")?;
         let condition = match &copy {
@@ -87,8 +86,8 @@ impl VoteFiles {
     }
 
     fn read(&self, name: &str) -> StoreResult<Option<Vec<u8>>> {
-        let path = self.home.dir.join(name);
-        match self.home.disk.read(&path) {
+        let path = self.location.dir.join(name);
+        match self.location.disk.read(&path) {
             Ok(content) => Ok(Some(content)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(disk_error("read", &path, &error)),
@@ -105,8 +104,8 @@ impl VoteFiles {
         if content == self.content {
             return Ok(());
         }
-        let Home { disk, dir, .. } = &*self.home;
-        let mut files = vec![(dir.join("checked.idx"), encode(&content, self.home.seed()))];
+        let LogLocation { disk, dir, .. } = &*self.location;
+        let mut files = vec![(dir.join("checked.idx"), encode(&content, self.location.seed()))];
         if content.hard_state != self.content.hard_state {
             let state = content.hard_state.unwrap_or_default();
             files.push((dir.join("tav.idx"), state.encode()));
@@ -127,8 +126,8 @@ impl VoteFiles {
         if self.unsynced.or(self.content.hard_state) == Some(state) {
             return Ok(());
         }
-        let (path, bytes) = (self.home.dir.join("tav.idx"), state.encode());
-        let written = self.home.disk.open(&path, OpenMode::Create).and_then(|file| {
+        let (path, bytes) = (self.location.dir.join("tav.idx"), state.encode());
+        let written = self.location.disk.open(&path, OpenMode::Create).and_then(|file| {
             file.write_at(&bytes, 0)?;
             file.set_len(bytes.len() as u64)
         });

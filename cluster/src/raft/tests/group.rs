@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::raft::sim::disk::Disk;
 use crate::raft::types::{
     Entry, EntryKind, Found, Inbox, Index, LogEvent, LogReadOutcome, PeerId, PeerState, Recovered,
     Snapshot,
 };
 use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Outgoing, Raft, State, Time};
-use crate::sim::disk::Disk;
-use jetstream::random::Random;
+use jetstream::util::random::Random;
 
 pub(super) struct Group {
     pub(super) now: Time,

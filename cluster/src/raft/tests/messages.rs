@@ -10,7 +10,7 @@ use crate::raft::types::{
     AppendEntry, AppendEntryResponse, Entry, EntryKind, Found, HardState, Inbox, Index, LogEvent,
     LogReadOutcome, PeerState, Position, Record, Recovered, Term, VoteRequest, VoteResponse,
 };
-use crate::raft::{Event, Incoming, Input, Notice, Outgoing, Refused, State};
+use crate::raft::{Event, Incoming, Input, Notice, Outgoing, RaftError, State};
 
 const B: usize = 1;
 const C: usize = 2;
@@ -47,8 +47,8 @@ fn hear(group: &mut Group, entry: AppendEntry, by: Option<Inbox>) {
     group.step(0, Input::Message(Incoming::AppendEntry { record, reply, by }));
 }
 
-/// The answers to entries since the last call, and where what is missing is to be sent.
-fn answers(group: &mut Group) -> Vec<(AppendEntryResponse, Option<Inbox>)> {
+/// The replies to entries since the last call, and where what is missing is to be sent.
+fn responses(group: &mut Group) -> Vec<(AppendEntryResponse, Option<Inbox>)> {
     let sent = std::mem::take(&mut group.sent);
     let answer = |(_, message)| match message {
         Outgoing::AppendEntryResponse { response, reply, .. } => Some((response, reply)),
@@ -62,7 +62,7 @@ fn confirmed(term: u64, index: u64) -> (AppendEntryResponse, Option<Inbox>) {
     (AppendEntryResponse { position, peer: id(0), success: true }, None)
 }
 
-fn ask_for_vote(group: &mut Group, candidate: usize, term: u64, last: (u64, u64)) -> VoteResponse {
+fn request_vote(group: &mut Group, candidate: usize, term: u64, last: (u64, u64)) -> VoteResponse {
     group.sent.clear();
     let last = Position::new(last.0, last.1);
     let request = VoteRequest { term: Term(term), last, candidate: id(candidate) };
@@ -105,7 +105,7 @@ fn every_entry_and_every_heartbeat_is_confirmed_by_itself() {
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
     hear(&mut group, heartbeat(B, 1, (1, 2), 1), None);
-    assert_eq!(answers(&mut group), [confirmed(1, 1), confirmed(1, 2), confirmed(1, 2)]);
+    assert_eq!(responses(&mut group), [confirmed(1, 1), confirmed(1, 2), confirmed(1, 2)]);
     assert_eq!(commit(&group), 1);
 }
 
@@ -113,10 +113,10 @@ fn every_entry_and_every_heartbeat_is_confirmed_by_itself() {
 fn an_older_leader_is_turned_away_and_changes_nothing() {
     let mut group = member();
     hear(&mut group, entry(B, 20, (0, 0), normal()), None);
-    answers(&mut group);
+    responses(&mut group);
     for previous in [(0, 0), (1, 1), (20, 1)] {
         hear(&mut group, entry(C, 3, previous, normal()), None);
-        let [(response, None)] = answers(&mut group)[..] else { panic!("one answer") };
+        let [(response, None)] = responses(&mut group)[..] else { panic!("one answer") };
         assert_eq!((response.position, response.success), (Position::new(20, 1), false));
     }
     assert_eq!((last(&group), group.raft(0).leader()), (Position::new(20, 1), Some(id(B))));
@@ -145,15 +145,15 @@ fn entries_that_come_again_are_neither_stored_nor_confirmed_again() {
     hear(&mut group, heartbeat(B, 1, (1, 4), 2), None);
     group.apply(0);
     group.compact(0);
-    answers(&mut group);
+    responses(&mut group);
     for index in 0..4 {
         hear(&mut group, entry(B, 1, (index.min(1), index), normal()), None);
     }
-    assert_eq!(answers(&mut group), []);
+    assert_eq!(responses(&mut group), []);
     assert_eq!((last(&group), commit(&group)), (Position::new(1, 4), 2));
     // The next one is stored as ever.
     hear(&mut group, entry(B, 1, (1, 4), normal()), None);
-    assert_eq!(answers(&mut group), [confirmed(1, 5)]);
+    assert_eq!(responses(&mut group), [confirmed(1, 5)]);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn entries_that_overtake_each_other_need_no_catch_up() {
     }
     assert_eq!(last(&group), Position::new(1, 3));
     group.run(Duration::from_secs(1));
-    assert_eq!(answers(&mut group), [confirmed(1, 1), confirmed(1, 2), confirmed(1, 3)]);
+    assert_eq!(responses(&mut group), [confirmed(1, 1), confirmed(1, 2), confirmed(1, 3)]);
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_follower_asks_for_what_it_missed_and_is_current_when_it_has_it() {
     let current = |group: &Group| group.raft(0).current(group.now);
     hear(&mut group, heartbeat(B, 1, (1, 3), 3), None);
     group.run(Duration::from_millis(30));
-    let (request, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("an inbox") };
+    let (request, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     assert_eq!((request.position, request.success), (Position::START, false));
     assert!(inbox.0.starts_with(b"$NRG.CR."));
     for index in 0..3 {
@@ -199,10 +199,10 @@ fn a_vote_in_a_later_term_ends_a_catch_up() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 2), 0), None);
     group.run(Duration::from_millis(30));
-    let (_, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("an inbox") };
+    let (_, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     hear(&mut group, entry(B, 1, (0, 0), normal()), Some(inbox.clone()));
     assert_eq!(last(&group), Position::new(1, 1));
-    assert!(ask_for_vote(&mut group, C, 2, (1, 1)).granted);
+    assert!(request_vote(&mut group, C, 2, (1, 1)).granted);
     hear(&mut group, entry(B, 1, (1, 1), normal()), Some(inbox));
     assert_eq!(last(&group), Position::new(1, 1));
 }
@@ -214,10 +214,10 @@ fn what_a_new_leader_does_not_have_is_replaced_from_where_the_logs_agree() {
         hear(&mut group, entry(B, 1, (index.min(1), index), normal()), None);
     }
     hear(&mut group, heartbeat(B, 1, (1, 1), 1), None);
-    answers(&mut group);
+    responses(&mut group);
     // Entries 3 and 4 of the new leader follow entry 2, which has a quorum that nobody knows of.
     hear(&mut group, entry(C, 2, (2, 3), normal()), None);
-    let (request, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("an inbox") };
+    let (request, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     assert_eq!(request.position, Position::new(1, 1));
     assert_eq!(last(&group), Position::new(1, 3), "nothing is cut before its successor is there");
     for (term, previous) in [(1, (1, 1)), (2, (1, 2)), (2, (2, 3))] {
@@ -271,13 +271,13 @@ fn a_leader_that_contradicts_what_is_committed_changes_nothing() {
 #[test]
 fn votes_go_to_logs_that_are_as_good_and_only_once_a_term() {
     let mut group = member();
-    let first = ask_for_vote(&mut group, B, 1, (0, 0));
+    let first = request_vote(&mut group, B, 1, (0, 0));
     assert_eq!((first.granted, first.empty), (true, false), "the group is new");
-    assert!(!ask_for_vote(&mut group, C, 1, (0, 0)).granted);
-    assert!(ask_for_vote(&mut group, B, 1, (0, 0)).granted, "the answer may have been lost");
+    assert!(!request_vote(&mut group, C, 1, (0, 0)).granted);
+    assert!(request_vote(&mut group, B, 1, (0, 0)).granted, "the answer may have been lost");
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
-    let refused = ask_for_vote(&mut group, C, 2, (1, 1));
+    let refused = request_vote(&mut group, C, 2, (1, 1));
     assert_eq!((refused.granted, refused.term), (false, Term(2)));
     assert_eq!(group.raft(0).hard_state(), HardState { term: Term(2), vote: None });
     // Its own log is better: it campaigns soon.
@@ -290,7 +290,7 @@ fn a_request_from_the_past_does_not_postpone_an_election() {
     hear(&mut group, entry(B, 5, (0, 0), normal()), None);
     let due = group.raft(0).deadline();
     group.now += Duration::from_millis(500);
-    let refused = ask_for_vote(&mut group, C, 4, (4, 9));
+    let refused = request_vote(&mut group, C, 4, (4, 9));
     assert_eq!((refused.granted, refused.term), (false, Term(5)));
     assert_eq!(group.raft(0).deadline(), due);
 }
@@ -299,7 +299,7 @@ fn a_request_from_the_past_does_not_postpone_an_election() {
 fn an_empty_log_votes_so_unless_the_group_is_new() {
     let mut group = Group::of(true);
     group.add(0, &Recovered { peers: peers(3), ..Recovered::default() }, |_| {});
-    let vote = ask_for_vote(&mut group, B, 1, (0, 0));
+    let vote = request_vote(&mut group, B, 1, (0, 0));
     assert_eq!((vote.granted, vote.empty), (true, true));
 }
 
@@ -364,7 +364,7 @@ fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
     group.add(0, &Recovered::nothing(others, false), |_| {});
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     let refuse = |group: &mut Group, term| {
-        assert!(!ask_for_vote(group, C, term, (0, 0)).granted);
+        assert!(!request_vote(group, C, term, (0, 0)).granted);
         group.run(Duration::from_secs(1));
         group.raft(0).state()
     };
@@ -380,7 +380,7 @@ fn a_snapshot_from_a_later_term_than_its_senders_is_ignored() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 9), 9), None);
     group.run(Duration::from_millis(30));
-    let (_, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("an inbox") };
+    let (_, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     let snapshot = vec![
         Entry { kind: EntryKind::Snapshot, data: Bytes::from_static(b"x") },
         Entry { kind: EntryKind::PeerState, data: peers(3).encode().into() },
@@ -394,7 +394,7 @@ fn nobody_campaigns_before_all_that_is_committed_is_applied() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 9), 9), None);
     group.run(Duration::from_millis(30));
-    let (_, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("an inbox") };
+    let (_, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     let members = peers(3).encode().into();
     let snapshot = vec![
         Entry { kind: EntryKind::Snapshot, data: Bytes::from_static(b"x") },
@@ -453,16 +453,16 @@ fn proposals_are_for_one_term_of_a_leader_that_is_ready() {
     let propose = |group: &mut Group, term| {
         group.with(0, |raft, now, effects| raft.propose(Term(term), normal(), now, effects))
     };
-    assert_eq!(propose(&mut group, 0), Err(Refused::NotLeader));
+    assert_eq!(propose(&mut group, 0), Err(RaftError::NotLeader));
     let term = elect(&mut group).0;
-    assert_eq!(propose(&mut group, term), Err(Refused::NotLeader));
+    assert_eq!(propose(&mut group, term), Err(RaftError::NotLeader));
     let inbox = Inbox(Bytes::from_static(b"proposer"));
     let forwarded = Incoming::Proposal { data: Bytes::new(), reply: Some(inbox.clone()) };
     group.step(0, Input::Message(forwarded.clone()));
     assert_eq!(last(&group).index, Index(1));
     confirm(&mut group, B, (term, 1));
-    assert_eq!(propose(&mut group, term - 1), Err(Refused::NotLeader));
-    assert_eq!(propose(&mut group, term + 1), Err(Refused::NotLeader));
+    assert_eq!(propose(&mut group, term - 1), Err(RaftError::NotLeader));
+    assert_eq!(propose(&mut group, term + 1), Err(RaftError::NotLeader));
     assert_eq!(propose(&mut group, term), Ok(()));
     group.step(0, Input::Message(forwarded));
     assert_eq!(last(&group).index, Index(3));
@@ -558,7 +558,7 @@ fn a_leader_with_too_much_to_commit_steps_down() {
     for _ in 0..6 {
         assert_eq!(propose(&mut group), Ok(()));
     }
-    assert_eq!(propose(&mut group), Err(Refused::NotLeader));
+    assert_eq!(propose(&mut group), Err(RaftError::NotLeader));
     assert_eq!(group.raft(0).state(), State::Follower);
 }
 
@@ -576,7 +576,7 @@ fn a_follower_that_is_far_behind_in_applying_takes_nothing_more() {
             ..entry(B, 1, (index.min(1), index), normal())
         };
         hear(group, entry, None);
-        answers(group).len()
+        responses(group).len()
     };
     for index in 0..6 {
         assert_eq!(next(&mut group, index), 1);
@@ -601,7 +601,7 @@ fn an_overrun_follower_cancels_its_catch_up() {
     group.members[0].applies = false;
     hear(&mut group, heartbeat(B, 1, (1, 20), 20), None);
     group.run(Duration::from_millis(30));
-    let (_, Some(inbox)) = answers(&mut group).pop().unwrap() else { panic!("a catch-up inbox") };
+    let (_, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("a catch-up inbox") };
     let missed = |index: u64| AppendEntry {
         sender_term: Term(1),
         commit: Index(index + 1),
@@ -618,7 +618,7 @@ fn an_overrun_follower_cancels_its_catch_up() {
     assert_eq!(last(&group), Position::new(1, 6));
     hear(&mut group, heartbeat(B, 1, (1, 20), 20), None);
     group.run(Duration::from_millis(30));
-    let (request, next_inbox) = answers(&mut group).pop().unwrap();
+    let (request, next_inbox) = responses(&mut group).pop().unwrap();
     assert_eq!(request.position, Position::new(1, 6));
     assert!(next_inbox.is_some_and(|next| next != inbox));
 }
@@ -676,7 +676,7 @@ fn a_new_leader_completes_the_change_that_it_finds_before_it_makes_another() {
     let remove = |group: &mut Group| {
         group.with(0, |raft, now, effects| raft.remove_peer(id(B), now, effects))
     };
-    assert_eq!(remove(&mut group), Err(Refused::MembershipChange));
+    assert_eq!(remove(&mut group), Err(RaftError::MembershipChange));
     group.step(0, Input::Message(Incoming::Removal(id(B))));
     assert_eq!(last(&group), Position::new(term, 2));
     confirm(&mut group, B, (term, 2));
@@ -691,12 +691,12 @@ fn a_snapshot_covers_what_is_applied_and_something_new() {
         group.with(0, |raft, _, effects| raft.snapshot(Index(index), Bytes::new(), effects))
     };
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
-    assert_eq!(snapshot(&mut group, 1), Err(Refused::NoSnapshot));
+    assert_eq!(snapshot(&mut group, 1), Err(RaftError::NoSnapshot));
     hear(&mut group, entry(B, 2, (1, 1), normal()), None);
     hear(&mut group, heartbeat(B, 2, (2, 2), 1), None);
-    assert_eq!(snapshot(&mut group, 2), Err(Refused::NoSnapshot));
+    assert_eq!(snapshot(&mut group, 2), Err(RaftError::NoSnapshot));
     assert_eq!(snapshot(&mut group, 1), Ok(()));
-    assert_eq!(snapshot(&mut group, 1), Err(Refused::NoSnapshot));
+    assert_eq!(snapshot(&mut group, 1), Err(RaftError::NoSnapshot));
     assert_eq!(group.raft(0).log_start(), Position::new(1, 1));
 }
 
@@ -735,10 +735,10 @@ fn the_layer_above_hears_of_every_loss_of_leadership() {
     let term = elect(&mut group);
     confirm(&mut group, B, (term.0, 1));
     assert!(group.members[0].leading);
-    let heard = Arc::new(Record::new(heartbeat(C, term.0 + 1, (term.0, 1), 1)));
+    let last_seen = Arc::new(Record::new(heartbeat(C, term.0 + 1, (term.0, 1), 1)));
     let events = group.with(0, |raft, now, effects| {
         let reply = Some(Inbox(Bytes::from_static(b"leader")));
-        let message = Incoming::AppendEntry { record: heard, reply, by: None };
+        let message = Incoming::AppendEntry { record: last_seen, reply, by: None };
         raft.step(Input::Message(message), now, effects);
         format!("{:?}", effects.events)
     });

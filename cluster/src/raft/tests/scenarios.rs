@@ -7,7 +7,7 @@ use crate::raft::types::{
     Condition, Damage, EntryKind, Index, LogEvent, LogWrite, PeerId, PeerState, Position,
     Recovered, Term, VoteResponse,
 };
-use crate::raft::{Config, Effects, Incoming, Input, Notice, Outgoing, Raft, Refused, State};
+use crate::raft::{Config, Effects, Incoming, Input, Notice, Outgoing, Raft, RaftError, State};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -106,7 +106,7 @@ fn a_leader_hands_over_to_the_member_it_is_asked_for() {
     assert!(group.now - began < SECOND / 10);
     let refused =
         group.with(leader, |raft, now, effects| raft.step_down(None, now, effects)).unwrap_err();
-    assert_eq!(refused, Refused::NotLeader);
+    assert_eq!(refused, RaftError::NotLeader);
 }
 
 #[test]
@@ -220,16 +220,16 @@ fn members_are_removed_one_at_a_time() {
     let remove = |group: &mut Group, peer| {
         group.with(leader, |raft, now, effects| raft.remove_peer(peer, now, effects))
     };
-    assert_eq!(remove(&mut group, PeerId(*b"deadbeef")), Err(Refused::PeerNotFound));
+    assert_eq!(remove(&mut group, PeerId(*b"deadbeef")), Err(RaftError::PeerNotFound));
     assert!(!group.raft(leader).membership_change_in_progress());
     assert_eq!(remove(&mut group, id(first)), Ok(()));
-    assert_eq!(remove(&mut group, id(second)), Err(Refused::MembershipChange));
+    assert_eq!(remove(&mut group, id(second)), Err(RaftError::MembershipChange));
     group.run(2 * SECOND);
     assert_eq!(sizes(&group), [2, 2, 2]);
     assert_eq!(remove(&mut group, id(second)), Ok(()));
     group.run(2 * SECOND);
     assert_eq!(group.raft(leader).members().peers, [id(leader)]);
-    assert_eq!(remove(&mut group, id(leader)), Err(Refused::LastPeer));
+    assert_eq!(remove(&mut group, id(leader)), Err(RaftError::LastPeer));
 }
 
 #[test]
@@ -363,7 +363,7 @@ fn a_new_member_counts_before_its_entry_is_committed() {
     assert_eq!(group.raft(leader).members().cluster_size, 4);
     assert!(group.raft(leader).membership_change_in_progress());
     let refused = group.with(leader, |raft, now, effects| raft.add_peer(id(another), now, effects));
-    assert_eq!(refused, Err(Refused::MembershipChange));
+    assert_eq!(refused, Err(RaftError::MembershipChange));
     // Nor can the other half elect anyone.
     group.cut = [leader, first].into();
     group.run(60 * SECOND);
@@ -444,7 +444,7 @@ fn the_meta_group_keeps_a_member_until_its_replacement_has_the_log() {
         group.with(leader, |raft, now, effects| raft.remove_peer(id(1 - leader), now, effects))
     };
     group.with(leader, |raft, now, effects| raft.add_peer(id(2), now, effects).unwrap());
-    assert_eq!(remove(&mut group), Err(Refused::MembershipChange));
+    assert_eq!(remove(&mut group), Err(RaftError::MembershipChange));
     assert!(!group.raft(leader).membership_change_in_progress());
     join(&mut group, &[0, 1]);
     assert_eq!(remove(&mut group), Ok(()));
@@ -594,7 +594,7 @@ fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
         cut_log(&mut group, *damaged, 1, &rest);
     }
     let drop_it = |group: &mut Group| {
-        rest.iter().for_each(|at| group.with(*at, |raft, _, _| raft.note_dropped(&[id(gone)])));
+        rest.iter().for_each(|at| group.with(*at, |raft, _, _| raft.record_dropped(&[id(gone)])));
     };
     let assign = |group: &mut Group, assigned: &[usize]| {
         for at in &rest {
@@ -610,7 +610,7 @@ fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
     group.run(60 * SECOND);
     assert_eq!(group.leader(), None);
     let evicted = group.with(rest[2], |raft, now, effects| raft.evict(&[id(gone)], now, effects));
-    assert_eq!(evicted, Err(Refused::QuorumPossible));
+    assert_eq!(evicted, Err(RaftError::QuorumPossible));
 
     drop_it(&mut group);
     group.wait_for("all have the entry", |group| rest.iter().all(|at| group.applied(*at) == "a"));
@@ -633,18 +633,18 @@ fn a_log_that_is_opened_again_is_damaged_only_if_it_lacks_what_was_durable() {
     let response = VoteResponse { term: Term(9), voter: id(5), granted: false, empty: false };
     raft.step(Input::Message(Incoming::VoteResponse(response)), group.now, &mut Effects::default());
     let mut whole = reopened(&mut group);
-    raft.note_losses(&mut whole);
+    raft.record_losses(&mut whole);
     assert_eq!(whole.condition, Condition::Sound);
 
     let mut short = before.clone();
-    raft.note_losses(&mut short);
+    raft.record_losses(&mut short);
     let damaged = Condition::Damaged(Damage { mark: raft.last(), votes_lost: false });
     assert_eq!(short.condition, damaged);
 
     // The disk is still full, so the files do not learn of the damage either.
     let raft = Raft::new(Config::new(id(member), 7, 0), &short, group.now, &mut Effects::default());
     let mut again = before;
-    raft.note_losses(&mut again);
+    raft.record_losses(&mut again);
     assert_eq!(again.condition, damaged);
 }
 
@@ -656,7 +656,7 @@ fn a_rescue_lets_the_rest_of_a_group_go_on() {
     group.run(SECOND);
     let rescue =
         |group: &mut Group, at, quorum| group.with(at, |raft, now, _| raft.rescue(quorum, now));
-    assert_eq!(rescue(&mut group, leader, 1), Err(Refused::LeaderKnown));
+    assert_eq!(rescue(&mut group, leader, 1), Err(RaftError::LeaderKnown));
     let [rest, other, ..] = group.followers()[..] else { panic!("there are four") };
     for at in 0..5 {
         if at != rest && at != other {
@@ -665,8 +665,8 @@ fn a_rescue_lets_the_rest_of_a_group_go_on() {
     }
     group.run(60 * SECOND);
     assert_eq!(group.leader(), None);
-    assert_eq!(rescue(&mut group, rest, 0), Err(Refused::RescueQuorum));
-    assert_eq!(rescue(&mut group, rest, 4), Err(Refused::RescueQuorum));
+    assert_eq!(rescue(&mut group, rest, 0), Err(RaftError::RescueQuorum));
+    assert_eq!(rescue(&mut group, rest, 4), Err(RaftError::RescueQuorum));
     assert_eq!(rescue(&mut group, rest, 2), Ok((3, 2)));
     rescue(&mut group, other, 2).unwrap();
     group.wait_for_leader();
@@ -706,12 +706,12 @@ fn a_group_that_lost_its_majority_evicts_the_removed() {
     let evict = |group: &mut Group, at, peers: &[PeerId]| {
         group.with(at, |raft, now, effects| raft.evict(peers, now, effects))
     };
-    assert_eq!(evict(&mut group, rest, &[id(other)]), Err(Refused::NotLeaderless));
+    assert_eq!(evict(&mut group, rest, &[id(other)]), Err(RaftError::NotLeaderless));
     group.stop(leader);
     group.stop(other);
     group.run(60 * SECOND);
     let majority = evict(&mut group, rest, &[]);
-    assert_eq!(majority, Err(Refused::QuorumPossible));
+    assert_eq!(majority, Err(RaftError::QuorumPossible));
     let lost = [id(leader), id(other)];
     assert_eq!(evict(&mut group, rest, &lost).map(|evicted| evicted.len()), Ok(2));
     assert_eq!(group.wait_for_leader(), rest);
@@ -727,7 +727,7 @@ fn a_leader_that_hears_from_nobody_steps_down() {
     group.run(SECOND);
     let replicas = group.raft(leader).replicas();
     assert_eq!(replicas.len(), 2);
-    assert!(replicas.iter().all(|at| at.lag == 0 && group.now - at.heard <= SECOND));
+    assert!(replicas.iter().all(|at| at.lag == 0 && group.now - at.last_seen <= SECOND));
     group.cut.insert(leader);
     group.run(25 * SECOND);
     assert_ne!(group.raft(leader).state(), State::Leader);
@@ -747,7 +747,7 @@ fn a_member_whose_disk_fails_says_nothing_more() {
     assert!(group.sent.iter().all(|(from, _)| *from != failed));
     let closed =
         group.with(failed, |raft, _, effects| raft.snapshot(Index(1), Default::default(), effects));
-    assert_eq!(closed, Err(Refused::Closed));
+    assert_eq!(closed, Err(RaftError::Closed));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The bytes of spec 08a §3.6, and inputs that are no messages. What reference servers sent is read
+//! The bytes of every message, and inputs that are no messages. What reference servers sent is read
 //! and written back in `cluster/tests/recorded.rs`.
 
 use super::*;

@@ -1,6 +1,6 @@
 use super::*;
 use crate::egress::{Limits, WriteMode};
-use crate::layer::{Decoded, Farewell, Flushed, Layer, Layers};
+use crate::layer::{CloseReason, Decoded, Flushed, Layer, Layers};
 use crate::{Mailbox, Token};
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};
@@ -26,7 +26,7 @@ impl Layer for Lengths {
         frame(chunks, recycle);
     }
 
-    fn close(&mut self, _: &Farewell, chunks: &mut Staged) {
+    fn close(&mut self, _: &CloseReason, chunks: &mut Staged) {
         chunks.push(Chunk::copied(b"\0\0\0\x03bye"));
     }
 }
@@ -132,7 +132,7 @@ fn the_close_frame_waits_for_a_direct_write_and_ends_them() {
     let mut connection = Connection::new();
     // Another thread is in the middle of `write_framed`.
     connection.egress.queue.lock().writing = true;
-    connection.layers.say_farewell(Farewell::default());
+    connection.layers.say_farewell(CloseReason::default());
     connection.flush();
     assert!(connection.layers.awaits_writer());
     assert_eq!(connection.egress.end_framed_write(Unwritten::default()), HandOver::Written);

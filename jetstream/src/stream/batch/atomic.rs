@@ -1,17 +1,14 @@
-//! Atomic batches: staged message by message, checked and stored together (spec 07a §A9).
+//! Atomic batches: staged message by message, checked and stored together.
 
 use super::MAX_ID_LEN;
 use super::staged::Staged;
-use crate::api_error::{ApiError, ErrorKind};
-use crate::api_level;
-use crate::clock::ClockStep;
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
 use crate::config::StorageType;
 use crate::disk::DiskJob;
-use crate::error::StoreError;
 use crate::headers;
-use crate::meter::Charge;
 use crate::schedules::next_firing;
-use crate::steps;
+use crate::store::error::StoreError;
 use crate::store::{NewMessage, Store};
 use crate::stream::Stream;
 use crate::stream::apply::{Member, Place};
@@ -21,8 +18,11 @@ use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::{PublishHeaders, given, number};
 use crate::stream::sourcing::names::short_hash;
 use crate::stream::{counter, rules};
-use crate::time::Timestamp;
 use crate::types::StreamSequence;
+use crate::util::clock::ClockStep;
+use crate::util::meter::Charge;
+use crate::util::time::Timestamp;
+use crate::util::work_counter;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use std::sync::Arc;
@@ -248,7 +248,7 @@ impl Stream {
         }
         match self.stage_atomic(&message, &id, now) {
             Ok(End::None) => {
-                if self.answers(&message.reply) {
+                if self.responses(&message.reply) {
                     self.send_held(Outbound::plain(message.reply, ""));
                 }
                 Published::Staged
@@ -263,7 +263,7 @@ impl Stream {
                 if self.atomic.awaited().is_some() {
                     return Published::Staged;
                 }
-                self.commit_part(now).unwrap_or(Published::Staged)
+                self.commit_step(now).unwrap_or(Published::Staged)
             }
             Err(error) => self.refuse(&message.reply, error),
         }
@@ -343,7 +343,7 @@ impl Stream {
         };
         let mut header = message.header.clone();
         if given(fields.required_api_level).is_some() {
-            if api_level::exceeds_level(&header) {
+            if level::exceeds_level(&header) {
                 self.abandon(id, Abandoned::Unsupported, now);
                 return Err(ErrorKind::RequiredApiLevel.into());
             }
@@ -438,12 +438,12 @@ impl Stream {
 
     /// Does a bounded part of the current commit. All messages are checked before any is stored. Returns the
     /// outcome once the commit is done.
-    pub(in crate::stream) fn commit_part(&mut self, now: Timestamp) -> Option<Published> {
+    pub(in crate::stream) fn commit_step(&mut self, now: Timestamp) -> Option<Published> {
         let mut commit = self.atomic.committing.take()?;
         let mut left = PART_BYTES;
         while left > 0 {
-            steps::count(STEPS_OF_A_MESSAGE);
-            match self.commit_step(&mut commit, &mut left, now) {
+            work_counter::count(STEPS_OF_A_MESSAGE);
+            match self.advance_commit(&mut commit, &mut left, now) {
                 Step::Next => {}
                 Step::Wait => break,
                 Step::Done(published) => return Some(published),
@@ -453,7 +453,7 @@ impl Stream {
         None
     }
 
-    fn commit_step(&mut self, commit: &mut Commit, left: &mut usize, now: Timestamp) -> Step {
+    fn advance_commit(&mut self, commit: &mut Commit, left: &mut usize, now: Timestamp) -> Step {
         let Commit { message, id, end, phase } = commit;
         let reply = &message.reply;
         let next = match phase {

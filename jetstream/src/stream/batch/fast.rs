@@ -1,11 +1,10 @@
-//! Fast batches: messages are stored as they arrive and acknowledged at intervals (spec 07a §A10).
+//! Fast batches: messages are stored as they arrive and acknowledged at intervals.
 
 use super::MAX_ID_LEN;
 use super::reply::{FastReply, Operation};
 use super::staged::Staged;
-use crate::api_error::{ApiError, ErrorKind};
-use crate::api_level;
-use crate::clock::ClockStep;
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
 use crate::headers;
 use crate::stream::Stream;
 use crate::stream::ack::{Tail, flow_ack, flow_error, flow_gap};
@@ -14,8 +13,9 @@ use crate::stream::check::{Proposal, Refusal};
 use crate::stream::context::{self, BatchCount};
 use crate::stream::message::{Inbound, Outbound, Published};
 use crate::stream::publish_headers::PublishHeaders;
-use crate::time::Timestamp;
 use crate::types::StreamSequence;
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use std::sync::Arc;
@@ -273,13 +273,13 @@ impl Stream {
 
     /// Tells the publishers of open batches how far the new leader is.
     pub(in crate::stream) fn resume_fast(&mut self) {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for batch in self.fast.open.values_mut() {
             batch.acknowledged = batch.persisted;
-            answers.push((std::mem::take(&mut batch.reply), batch.ack()));
+            responses.push((std::mem::take(&mut batch.reply), batch.ack()));
         }
-        answers.sort_unstable();
-        for (reply, ack) in answers {
+        responses.sort_unstable();
+        for (reply, ack) in responses {
             self.send_flow(&reply, ack);
         }
     }
@@ -288,22 +288,22 @@ impl Stream {
     fn ping_fast(&mut self, message: &Inbound, fast: &FastReply) {
         let open = self.fast.open.len();
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return };
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let mut ended = false;
         if fast.sequence > batch.last {
-            answers.push(flow_gap(batch.last + 1, fast.sequence + 1));
+            responses.push(flow_gap(batch.last + 1, fast.sequence + 1));
             if batch.gap_ok {
                 batch.last = fast.sequence;
                 batch.catch_up();
-                answers.push(batch.due(open).unwrap_or_else(|| batch.ack()));
+                responses.push(batch.due(open).unwrap_or_else(|| batch.ack()));
             } else {
                 ended = true;
             }
         } else {
-            answers.push(batch.ack());
+            responses.push(batch.ack());
         }
-        for answer in answers {
-            self.send_flow(&message.reply, answer);
+        for response in responses {
+            self.send_flow(&message.reply, response);
         }
         // If the final ack must wait, still report the progress.
         if ended
@@ -353,7 +353,7 @@ impl Stream {
                 batch.committing = true;
             }
         } else if fast.sequence == 1
-            && self.answers(&message.reply)
+            && self.responses(&message.reply)
             && let Some(interval) = self.fast.open.get(&fast.id).map(|batch| batch.interval)
         {
             self.send_flow(&message.reply, flow_ack(0, interval));
@@ -452,14 +452,14 @@ impl Stream {
         if !fast.gap_ok && batch.last == 1 {
             // A batch that fails with its first message is answered like a message of its own.
             self.fast.remove(&fast.id);
-            let answer = match duplicate {
+            let response = match duplicate {
                 Some(sequence) => {
                     let tail = Tail::DuplicateBatch { id: &fast.id, count: fast.sequence };
                     self.ack.ack(sequence, tail)
                 }
                 None => self.ack.error(&error),
             };
-            self.send_flow(reply, answer);
+            self.send_flow(reply, response);
             return published;
         }
         if duplicate.is_none() {
@@ -478,7 +478,7 @@ impl Stream {
         published
     }
 
-    /// Notes that a message of a batch is stored, and sends what is due: flow control, or the
+    /// Records that a message of a batch is stored, and sends what is due: flow control, or the
     /// final acknowledgement if it was the last one missing.
     pub(in crate::stream) fn register_fast(
         &mut self,
@@ -509,7 +509,7 @@ fn strip_api_level(message: &mut Inbound) -> Result<(), ApiError> {
     if !headers::has_value(&message.header, headers::REQUIRED_API_LEVEL) {
         return Ok(());
     }
-    if api_level::exceeds_level(&message.header) {
+    if level::exceeds_level(&message.header) {
         return Err(ErrorKind::RequiredApiLevel.into());
     }
     let mut header = message.header.to_vec();

@@ -1,5 +1,5 @@
-//! Batches: atomic ones, stored as a whole or not at all (spec 07a §A9), and fast ones, stored
-//! message by message with flow control instead of acknowledgements (spec 07a §A10).
+//! Batches: atomic ones, stored as a whole or not at all, and fast ones, stored
+//! message by message with flow control instead of acknowledgements.
 
 mod atomic;
 mod fast;

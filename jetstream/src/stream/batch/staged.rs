@@ -1,18 +1,17 @@
-//! Checks for batch messages, which must account for earlier messages that are not stored yet (spec 07a §A9, at
-//! commit).
+//! Checks for batch messages, which must account for earlier messages that are not stored yet.
 
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{DiscardPolicy, StreamConfig};
-use crate::error::StoreError;
-use crate::filter::SubjectFilter;
 use crate::headers;
+use crate::store::error::StoreError;
+use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
 use crate::stream::check::{Proposal, Refusal, without_request_info};
 use crate::stream::counter::Counter;
 use crate::stream::publish_headers::{PublishHeaders, Rollup, expected_sequence, given};
 use crate::stream::rules::{self, Scheduling};
-use crate::time::Timestamp;
 use crate::types::MessageTtl;
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 

@@ -1,4 +1,4 @@
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{DiscardPolicy, StreamConfig};
 use crate::stream::context::{BatchCount, BatchLimits, Resources};
 use crate::stream::tests::{Bench, START, config, seconds, sequence};
@@ -19,7 +19,7 @@ fn fast() -> StreamConfig {
     StreamConfig { allow_batched: true, ..config(&["foo.*"]) }
 }
 
-/// Publishes one message of an atomic batch, and gives the text of its answer.
+/// Publishes one message of an atomic batch, and gives the text of its reply.
 fn add(bench: &mut Bench, id: &str, number: u64, fields: &[(&str, &str)]) -> String {
     add_to(bench, "foo.a", id, number, fields)
 }
@@ -35,18 +35,18 @@ fn add_to(
     let mut all = vec![(ID, id), (SEQUENCE, number.as_str())];
     all.extend_from_slice(fields);
     let (published, sent) = bench.publish_all(subject, &all, &number, "reply");
-    let answers: Vec<&Bytes> = sent
+    let responses: Vec<&Bytes> = sent
         .iter()
         .filter(|message| message.subject == "reply")
         .map(|message| &message.payload)
         .collect();
-    assert_eq!(answers.len(), 1, "{published:?}");
-    String::from_utf8(answers[0].to_vec()).expect("text")
+    assert_eq!(responses.len(), 1, "{published:?}");
+    String::from_utf8(responses[0].to_vec()).expect("text")
 }
 
-fn is_error(answer: &str, kind: ErrorKind) {
+fn is_error(response: &str, kind: ErrorKind) {
     let number = format!(r#""err_code":{}"#, kind.err_code());
-    assert!(answer.contains(&number), "{answer} is not {kind:?}");
+    assert!(response.contains(&number), "{response} is not {kind:?}");
 }
 
 fn abandoned(bench: &mut Bench) -> Vec<String> {
@@ -111,11 +111,11 @@ fn messages_that_do_not_fit_their_batch_are_refused() {
         ErrorKind::AtomicPublishIncompleteBatch,
     );
     for number in ["", "x", "-1"] {
-        let answer = bench.ack("foo.a", &[(ID, "b"), (SEQUENCE, number)], "");
-        is_error(&answer, ErrorKind::AtomicPublishMissingSeq);
+        let response = bench.ack("foo.a", &[(ID, "b"), (SEQUENCE, number)], "");
+        is_error(&response, ErrorKind::AtomicPublishMissingSeq);
     }
-    let answer = bench.ack("foo.a", &[(ID, "b")], "");
-    is_error(&answer, ErrorKind::AtomicPublishMissingSeq);
+    let response = bench.ack("foo.a", &[(ID, "b")], "");
+    is_error(&response, ErrorKind::AtomicPublishMissingSeq);
     assert_eq!(bench.held(), [] as [u64; 0]);
 }
 
@@ -127,8 +127,8 @@ fn gap_or_unknown_end_drops_the_batch() {
     is_error(&add(&mut bench, "b", 2, &[]), ErrorKind::AtomicPublishIncompleteBatch);
     for commit in ["", "2", "unsupported"] {
         add(&mut bench, "b", 1, &[]);
-        let answer = add(&mut bench, "b", 2, &[(COMMIT, commit)]);
-        is_error(&answer, ErrorKind::AtomicPublishInvalidBatchCommit);
+        let response = add(&mut bench, "b", 2, &[(COMMIT, commit)]);
+        is_error(&response, ErrorKind::AtomicPublishInvalidBatchCommit);
         assert_eq!(bench.stream.open_batches(), (0, 0));
     }
 }
@@ -188,9 +188,9 @@ fn batch_may_not_grow_past_its_bound() {
     let mut bench = Bench::with(atomic(), StreamContext { batches, ..StreamContext::default() });
     add(&mut bench, "b", 1, &[]);
     add(&mut bench, "b", 2, &[]);
-    let answer = add(&mut bench, "b", 3, &[(COMMIT, "1")]);
-    is_error(&answer, ErrorKind::AtomicPublishTooLargeBatch);
-    assert!(answer.contains("atomic publish batch is too large: 2"));
+    let response = add(&mut bench, "b", 3, &[(COMMIT, "1")]);
+    is_error(&response, ErrorKind::AtomicPublishTooLargeBatch);
+    assert!(response.contains("atomic publish batch is too large: 2"));
     add(&mut bench, "b", 1, &[]);
     add(&mut bench, "b", 2, &[]);
     add(&mut bench, "b", 3, &[(COMMIT, "eob")]);
@@ -207,9 +207,9 @@ fn open_batches_are_bounded_per_stream_and_server() {
     for id in ["a", "b"] {
         assert_eq!(add(&mut one, id, 1, &[]), "");
     }
-    let answer = add(&mut one, "c", 1, &[]);
-    is_error(&answer, ErrorKind::AtomicPublishTooManyInflight);
-    assert!(answer.contains(r#""code":429"#));
+    let response = add(&mut one, "c", 1, &[]);
+    is_error(&response, ErrorKind::AtomicPublishTooManyInflight);
+    assert!(response.contains(r#""code":429"#));
     assert_eq!(add(&mut other, "a", 1, &[]), "");
     is_error(&add(&mut other, "b", 1, &[]), ErrorKind::AtomicPublishTooManyInflight);
     add(&mut one, "a", 2, &[(COMMIT, "1")]);
@@ -219,22 +219,22 @@ fn open_batches_are_bounded_per_stream_and_server() {
     assert_eq!(add(&mut other, "c", 1, &[]), "");
 }
 
-/// Commits a batch of these messages, each a subject and fields, and gives the answer.
+/// Commits a batch of these messages, each a subject and fields, and gives the reply.
 fn commit(bench: &mut Bench, messages: &[(&str, &[(&str, &str)])]) -> String {
-    let mut answer = String::new();
+    let mut response = String::new();
     for (number, (subject, fields)) in (1..).zip(messages) {
         let mut fields = fields.to_vec();
         if number == messages.len() as u64 {
             fields.push((COMMIT, "1"));
         } else {
-            assert_eq!(answer, "");
+            assert_eq!(response, "");
         }
         let text = number.to_string();
         let mut all = vec![(ID, "b"), (SEQUENCE, text.as_str())];
         all.extend_from_slice(&fields);
-        answer = bench.ack(subject, &all, "");
+        response = bench.ack(subject, &all, "");
     }
-    answer
+    response
 }
 
 #[test]
@@ -294,22 +294,22 @@ fn expectations_that_hold_let_the_batch_through() {
     let mut bench = Bench::new(atomic());
     bench.put("foo.a");
     bench.put("foo.b");
-    let answer = commit(
+    let response = commit(
         &mut bench,
         &[
             ("foo.a", &[(last, "2"), (last_of, "1"), (subject, "foo.a"), ("Nats-Msg-Id", "x")]),
             ("foo.b", &[(last_of, "2"), (subject, "foo.b"), ("Nats-Msg-Id", "y")]),
         ],
     );
-    assert_eq!(answer, r#"{"stream":"S","seq":4,"batch":"b","count":2}"#);
+    assert_eq!(response, r#"{"stream":"S","seq":4,"batch":"b","count":2}"#);
     assert!(bench.header_of(3).contains("Nats-Expected-Last-Subject-Sequence: 1\r\n"));
-    let answer = commit(&mut bench, &[("foo.a", &[(last, "4")])]);
-    assert_eq!(answer, r#"{"stream":"S","seq":5,"batch":"b","count":1}"#);
-    let answer = commit(&mut bench, &[("foo.a", &[(last_of, "5")]), ("foo.a", &[])]);
-    assert_eq!(answer, r#"{"stream":"S","seq":7,"batch":"b","count":2}"#);
+    let response = commit(&mut bench, &[("foo.a", &[(last, "4")])]);
+    assert_eq!(response, r#"{"stream":"S","seq":5,"batch":"b","count":1}"#);
+    let response = commit(&mut bench, &[("foo.a", &[(last_of, "5")]), ("foo.a", &[])]);
+    assert_eq!(response, r#"{"stream":"S","seq":7,"batch":"b","count":2}"#);
     let again: &[(&str, &str)] = &[(last_of, "7")];
-    let answer = commit(&mut bench, &[("foo.a", again), ("foo.a", again)]);
-    is_error(&answer, ErrorKind::StreamWrongLastSequenceConstant);
+    let response = commit(&mut bench, &[("foo.a", again), ("foo.a", again)]);
+    is_error(&response, ErrorKind::StreamWrongLastSequenceConstant);
 }
 
 #[test]
@@ -318,14 +318,14 @@ fn expectation_on_one_subject_may_be_repeated() {
     let subject = "Nats-Expected-Last-Subject-Sequence-Subject";
     let mut bench = Bench::new(atomic());
     bench.put("foo.z");
-    let answer = commit(
+    let response = commit(
         &mut bench,
         &[
             ("foo.a", &[(last_of, "1"), (subject, "foo.z")]),
             ("foo.b", &[(last_of, "1"), (subject, "foo.z")]),
         ],
     );
-    assert_eq!(answer, r#"{"stream":"S","seq":3,"batch":"b","count":2}"#);
+    assert_eq!(response, r#"{"stream":"S","seq":3,"batch":"b","count":2}"#);
 }
 
 #[test]
@@ -338,10 +338,10 @@ fn rollups_in_a_batch_come_first() {
     };
     let sub: &[(&str, &str)] = &[("Nats-Rollup", "sub")];
     let all: &[(&str, &str)] = &[("Nats-Rollup", "all")];
-    let answer = commit(&mut rolling(), &[("foo.a", &[]), ("foo.a", sub)]);
-    assert!(answer.contains("batch rollup sub invalid"), "{answer}");
-    let answer = commit(&mut rolling(), &[("foo.a", &[]), ("foo.b", all)]);
-    assert!(answer.contains("batch rollup all invalid"), "{answer}");
+    let response = commit(&mut rolling(), &[("foo.a", &[]), ("foo.a", sub)]);
+    assert!(response.contains("batch rollup sub invalid"), "{response}");
+    let response = commit(&mut rolling(), &[("foo.a", &[]), ("foo.b", all)]);
+    assert!(response.contains("batch rollup all invalid"), "{response}");
     let mut bench = rolling();
     commit(&mut bench, &[("foo.a", sub), ("foo.a", &[])]);
     assert_eq!(bench.held(), [2, 3, 4]);
@@ -379,8 +379,8 @@ fn counters_in_a_batch_build_on_each_other() {
     );
     assert_eq!(bench.payload_of(4), r#"{"val":"13"}"#);
     assert_eq!(bench.payload_of(3), r#"{"val":"5"}"#);
-    let answer = commit(&mut bench, &[("foo.a", &[("Nats-Incr", "1")]), ("foo.a", &[])]);
-    is_error(&answer, ErrorKind::MessageIncrMissing);
+    let response = commit(&mut bench, &[("foo.a", &[("Nats-Incr", "1")]), ("foo.a", &[])]);
+    is_error(&response, ErrorKind::MessageIncrMissing);
     // What a batch that came to nothing would have added is forgotten.
     commit(&mut bench, &[("foo.a", &[("Nats-Incr", "1")])]);
     assert_eq!(bench.payload_of(5), r#"{"val":"14"}"#);
@@ -392,8 +392,8 @@ fn schedule_in_a_batch_is_known_to_the_messages_after_it() {
     let schedule: &[(&str, &str)] =
         &[("Nats-Schedule", "@every 1h"), ("Nats-Schedule-Target", "foo.t")];
     let ends: &[(&str, &str)] = &[("Nats-Schedule-Next", "purge"), ("Nats-Scheduler", "foo.s")];
-    let answer = commit(&mut bench, &[("foo.s", &[]), ("foo.t", ends)]);
-    is_error(&answer, ErrorKind::MessageSchedulesSchedulerInvalid);
+    let response = commit(&mut bench, &[("foo.s", &[]), ("foo.t", ends)]);
+    is_error(&response, ErrorKind::MessageSchedulesSchedulerInvalid);
     commit(&mut bench, &[("foo.s", schedule), ("foo.t", ends)]);
     assert_eq!(bench.held(), [2]);
 }
@@ -419,8 +419,8 @@ impl Resources for Room {
 fn account_without_room_for_the_whole_batch_gets_none_of_it() {
     let context = StreamContext { resources: Arc::new(Room(200)), ..StreamContext::default() };
     let mut bench = Bench::with(atomic(), context);
-    let answer = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[]), ("foo.c", &[])]);
-    is_error(&answer, ErrorKind::AccountResourcesExceeded);
+    let response = commit(&mut bench, &[("foo.a", &[]), ("foo.b", &[]), ("foo.c", &[])]);
+    is_error(&response, ErrorKind::AccountResourcesExceeded);
     assert_eq!(bench.held(), [] as [u64; 0]);
 }
 
@@ -499,9 +499,9 @@ fn gap_is_reported_and_ends_batches_that_allow_none() {
     assert_eq!(send(&mut bench, "b.9.ok.5.2", &[]), end(3, 5));
     let mut bench = Bench::new(fast());
     send(&mut bench, "b.9.fail.1.0", &[]);
-    let mut answers = vec![gap(2, 4)];
-    answers.extend(end(1, 1));
-    assert_eq!(send(&mut bench, "b.9.fail.4.1", &[]), answers);
+    let mut responses = vec![gap(2, 4)];
+    responses.extend(end(1, 1));
+    assert_eq!(send(&mut bench, "b.9.fail.4.1", &[]), responses);
     is_error(&send(&mut bench, "b.9.fail.5.1", &[])[0], ErrorKind::BatchPublishUnknownBatchId);
     let mut bench = Bench::new(fast());
     send(&mut bench, "b.9.ok.1.0", &[]);
@@ -522,9 +522,9 @@ fn ping_tells_how_far_the_batch_is() {
     let mut bench = Bench::new(fast());
     send(&mut bench, "b.2.fail.1.0", &[]);
     send(&mut bench, "b.2.fail.2.1", &[]);
-    let mut answers = vec![gap.to_owned()];
-    answers.extend(end(2, 2));
-    assert_eq!(send(&mut bench, "b.2.fail.7.4", &[]), answers);
+    let mut responses = vec![gap.to_owned()];
+    responses.extend(end(2, 2));
+    assert_eq!(send(&mut bench, "b.2.fail.7.4", &[]), responses);
 }
 
 #[test]
@@ -542,14 +542,14 @@ fn refused_message_is_told_and_ends_batches_that_allow_no_gap() {
     assert_eq!(send(&mut bench, "b.9.ok.3.2", &[]), end(2, 3));
     let mut bench = Bench::new(fast());
     send(&mut bench, "b.9.fail.1.0", &[]);
-    let mut answers = vec![told(2)];
-    answers.extend(end(1, 1));
-    assert_eq!(send(&mut bench, "b.9.fail.2.1", wrong), answers);
+    let mut responses = vec![told(2)];
+    responses.extend(end(1, 1));
+    assert_eq!(send(&mut bench, "b.9.fail.2.1", wrong), responses);
     let mut bench = Bench::new(fast());
-    let answers = send(&mut bench, "b.9.fail.1.0", wrong);
-    assert_eq!(answers[0], ack(0, 9));
-    is_error(&answers[1], ErrorKind::StreamNotMatch);
-    assert_eq!((answers.len(), bench.stream.open_batches()), (2, (0, 0)));
+    let responses = send(&mut bench, "b.9.fail.1.0", wrong);
+    assert_eq!(responses[0], ack(0, 9));
+    is_error(&responses[1], ErrorKind::StreamNotMatch);
+    assert_eq!((responses.len(), bench.stream.open_batches()), (2, (0, 0)));
 }
 
 #[test]
@@ -558,13 +558,13 @@ fn error_on_the_committing_message_still_ends_the_batch() {
     for (gap, commit) in [("fail", 2), ("ok", 2), ("ok", 3)] {
         let mut bench = Bench::new(fast());
         assert_eq!(send(&mut bench, &format!("b.0.{gap}.1.0"), &[]), [ack(0, 10)]);
-        let mut answers = send(&mut bench, &format!("b.0.{gap}.{commit}.2"), wrong);
+        let mut responses = send(&mut bench, &format!("b.0.{gap}.{commit}.2"), wrong);
         if commit == 3 {
-            assert_eq!(answers.remove(0), r#"{"type":"gap","last_seq":2,"seq":3}"#);
+            assert_eq!(responses.remove(0), r#"{"type":"gap","last_seq":2,"seq":3}"#);
         }
-        assert!(answers[0].starts_with(&format!(r#"{{"type":"err","seq":{commit},"#)));
-        assert!(answers[0].contains("wrong last sequence: 1"));
-        assert_eq!(answers[1..], end(1, commit - 1));
+        assert!(responses[0].starts_with(&format!(r#"{{"type":"err","seq":{commit},"#)));
+        assert!(responses[0].contains("wrong last sequence: 1"));
+        assert_eq!(responses[1..], end(1, commit - 1));
         assert_eq!(bench.stream.open_batches(), (0, 0));
     }
 }
@@ -574,9 +574,9 @@ fn batch_of_repetitions_that_fails_ends_with_sequence_zero() {
     let mut bench = Bench::new(fast());
     bench.put_with("foo.z", &[("Nats-Msg-Id", "x")], "");
     assert_eq!(send(&mut bench, "b.2.fail.1.0", &[("Nats-Msg-Id", "x")]), [ack(0, 2)]);
-    let answers = send(&mut bench, "b.2.fail.2.1", &[("Nats-Expected-Last-Sequence", "100")]);
-    assert!(answers[0].starts_with(r#"{"type":"err","seq":2,"#));
-    assert_eq!(answers[1..], end(0, 1));
+    let responses = send(&mut bench, "b.2.fail.2.1", &[("Nats-Expected-Last-Sequence", "100")]);
+    assert!(responses[0].starts_with(r#"{"type":"err","seq":2,"#));
+    assert_eq!(responses[1..], end(0, 1));
 }
 
 #[test]
@@ -604,8 +604,8 @@ fn number_that_cannot_be_counted_on_from_is_refused() {
         let last = u64::MAX - 1;
         let gap = format!(r#"{{"type":"gap","last_seq":2,"seq":{last}}}"#);
         assert_eq!(send(&mut bench, &format!("b.1.ok.{last}.1"), &[]), [gap, ack(last, 1)]);
-        let answers = send(&mut bench, &format!("b.1.ok.{}.{operation}", u64::MAX), &[]);
-        is_error(&answers[0], ErrorKind::BatchPublishInvalidPattern);
+        let responses = send(&mut bench, &format!("b.1.ok.{}.{operation}", u64::MAX), &[]);
+        is_error(&responses[0], ErrorKind::BatchPublishInvalidPattern);
     }
 }
 
@@ -712,15 +712,15 @@ proptest! {
                 _ => &[],
             };
             let id = ["x", "y", "z"][batch];
-            let answer = add(&mut bench, id, number, fields);
-            if answer.is_empty() {
+            let response = add(&mut bench, id, number, fields);
+            if response.is_empty() {
                 next[batch] = number + 1;
             } else {
                 next[batch] = 1;
-                if !answer.contains("error") {
+                if !response.contains("error") {
                     committed += if end == 2 { number - 1 } else { number };
                     let expected = format!(r#"{{"stream":"S","seq":{committed},"batch":"{id}","#);
-                    prop_assert!(answer.starts_with(&expected), "{}", answer);
+                    prop_assert!(response.starts_with(&expected), "{}", response);
                 }
             }
             prop_assert_eq!(bench.stream.last_sequence(), sequence(committed));
@@ -783,7 +783,7 @@ fn expectations_on_wildcards_hold_each_for_its_own_subjects() {
     let last_of = "Nats-Expected-Last-Subject-Sequence";
     let subject = "Nats-Expected-Last-Subject-Sequence-Subject";
     let batch = [("entry", "3"), ("day.old", "4"), ("day.target", "2"), ("new", "0")];
-    let answers = (1..).zip(batch).map(|(number, (entity, expected))| {
+    let responses = (1..).zip(batch).map(|(number, (entity, expected))| {
         let (own, all) = (format!("events.{entity}.balance"), format!("events.{entity}.*"));
         let mut fields = vec![(last_of, expected), (subject, all.as_str())];
         if number == batch.len() as u64 {
@@ -792,7 +792,7 @@ fn expectations_on_wildcards_hold_each_for_its_own_subjects() {
         add_to(&mut bench, &own, "b", number, &fields)
     });
     let committed = r#"{"stream":"S","seq":8,"batch":"b","count":4}"#;
-    assert_eq!(answers.collect::<Vec<_>>(), ["", "", "", committed]);
+    assert_eq!(responses.collect::<Vec<_>>(), ["", "", "", committed]);
 }
 
 #[test]
@@ -822,8 +822,8 @@ fn schedules_in_a_batch_are_checked_like_others() {
         (true, &[at, (target, "foo.a")], ErrorKind::MessageSchedulesTargetInvalid),
     ] {
         let mut bench = Bench::new(StreamConfig { allow_msg_schedules: is_allowed, ..atomic() });
-        let answer = commit(&mut bench, &[("foo.x", &[]), ("foo.a", fields)]);
-        is_error(&answer, kind);
+        let response = commit(&mut bench, &[("foo.x", &[]), ("foo.a", fields)]);
+        is_error(&response, kind);
         assert_eq!(bench.held(), [] as [u64; 0], "{fields:?}");
     }
 }

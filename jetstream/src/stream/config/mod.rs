@@ -1,4 +1,4 @@
-//! Checking and completing stream configurations (spec 07a §A3, §A4).
+//! Checking and completing stream configurations.
 //!
 //! [`validate`] turns a requested configuration into the one that is stored; [`check_update`] does
 //! the same for a stream that exists. Both give the reference's errors in the reference's order.
@@ -11,14 +11,14 @@ mod update;
 
 pub use update::{check_consumer_limits, check_update};
 
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{
     DiscardPolicy, PersistMode, Placement, RetentionPolicy, StorageType, StreamConfig,
 };
 use crate::duration;
-use crate::filestore::record::MAX_SEQUENCE;
 use crate::overlaps::Subjects;
 use crate::quote::quote;
+use crate::store::file::record::MAX_SEQUENCE;
 use std::fmt::Display;
 use sublist::subject::{MAX_SUBJECT_BYTES, is_subset_match, is_valid_subject, subjects_collide};
 use sublist::transform::{SubjectTransform, validate_mapping};
@@ -32,7 +32,7 @@ pub const MAX_METADATA_LEN: usize = 128 * 1024;
 /// Most subjects of a stream. The reference has no such limit, but takes minutes for more: it compares
 /// each with all others.
 pub const MAX_SUBJECTS: usize = 10_000;
-/// The most sources of a stream. Bounds the work of one turn.
+/// The maximum number of sources of a stream. Bounds the work of one turn.
 pub const MAX_SOURCES: usize = 1_000;
 /// The most subject transforms across all sources.
 pub const MAX_TRANSFORMS: usize = 1_000;
@@ -122,7 +122,7 @@ pub fn is_valid_asset_name(name: &str) -> bool {
 /// The configuration as it is stored: checked, and with its defaults.
 ///
 /// # Errors
-/// The first rule of spec 07a §A3 that is broken, in the order given there.
+/// The first rule that is broken, in the reference's order.
 pub fn validate(
     requested: &StreamConfig,
     context: &ConfigContext<'_>,
@@ -205,7 +205,7 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
         .fold(0, usize::max);
     let externals = origins().filter_map(|origin| origin.external.as_ref());
     let longest_prefix = externals.map(|to| to.deliver_prefix.len()).fold(0, usize::max);
-    for (what, count, most) in [
+    for (what, count, limit) in [
         ("subjects", config.subjects.len(), MAX_SUBJECTS.max(subjects)),
         ("sources", config.sources.len(), MAX_SOURCES),
         ("subject transforms of sources", transforms, MAX_TRANSFORMS),
@@ -213,8 +213,8 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
         ("bytes in a subject transform", longest_transform, MAX_COMPARED_SUBJECT_BYTES),
         ("bytes in a deliver prefix", longest_prefix, MAX_COMPARED_SUBJECT_BYTES),
     ] {
-        if count > most {
-            return Err(invalid(format_args!("too many {what}, maximum allowed is {most}")));
+        if count > limit {
+            return Err(invalid(format_args!("too many {what}, maximum allowed is {limit}")));
         }
     }
     if config.subjects.iter().any(|subject| subject.len() > MAX_SUBJECT_BYTES) {

@@ -1,14 +1,14 @@
-//! The mirror and sources of a configuration (spec 07a §A3, rules 17 to 21).
+//! The mirror and sources of a configuration.
 
 use super::{Checked, ConfigContext, check_mapping, collide, invalid, is_valid_asset_name};
-use crate::api_error::ErrorKind;
+use crate::api::error::ErrorKind;
 use crate::config::{
     ExternalStream, StreamConfig, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
 use crate::overlaps::{Subjects, have_collision};
 use crate::quote::quote;
-use crate::steps;
 use crate::stream::sourcing::names::{consumer_index_name, index_name};
+use crate::util::work_counter;
 use parser::line::has_no_separator;
 use std::collections::{HashSet, VecDeque};
 use sublist::subject::{
@@ -19,7 +19,7 @@ use sublist::subject::{
 const API_PREFIX: &str = "$JS.API";
 
 /// Most comparisons of subjects behind a prefix with those without.
-const MOST_PREFIXED: usize = 100_000;
+const MAX_PREFIXED: usize = 100_000;
 
 /// What the rules on external prefixes need of mirror and sources.
 #[derive(Default)]
@@ -206,7 +206,7 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
     // A prefix adds tokens, so only a subject that ends in `>` can also match its prefixed form.
     let open_ended: Vec<&str> =
         seen.origin_subjects.iter().copied().filter(|subject| subject.ends_with('>')).collect();
-    let mut left = MOST_PREFIXED;
+    let mut left = MAX_PREFIXED;
     let mut compared = HashSet::new();
     for prefix in &seen.deliver_prefixes {
         if !compared.insert(prefix) {
@@ -217,7 +217,7 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
         }
         // Long subjects count as several comparisons.
         let cost = open_ended.iter().map(|subject| 1 + (prefix.len() + subject.len()) / 128).sum();
-        steps::count(cost);
+        work_counter::count(cost);
         left = left.checked_sub(cost).ok_or_else(|| {
             invalid("too many deliver prefixes to be compared with the subjects of their origins")
         })?;
@@ -249,7 +249,7 @@ fn check_cycles(config: &StreamConfig, context: &ConfigContext<'_>) -> Checked {
     let mut known = HashSet::from([config.name.as_str()]);
     while let Some(stream) = to_visit.pop_front() {
         visited.insert(stream.name.as_str());
-        steps::count(1 + stream.sources.len());
+        work_counter::count(1 + stream.sources.len());
         let mut visit = |name: &str| {
             if let Some(origin) = context.streams.config(name)
                 && known.insert(origin.name.as_str())

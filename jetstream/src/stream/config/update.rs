@@ -1,14 +1,14 @@
-//! What may change about a stream that exists (spec 07a §A4).
+//! What may change about a stream that exists.
 
 use super::{ConfigContext, require, validate};
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{DiscardPolicy, RetentionPolicy, StreamConfig};
 
 /// The configuration `requested` for a stream that has `old`, as it is stored. The request
 /// replaces the old configuration as a whole.
 ///
 /// # Errors
-/// What [`validate`] finds, then the first change of spec 07a §A4 that is not allowed. Whether the
+/// What [`validate`] finds, then the first change that is not allowed. Whether the
 /// account and server have room for the change is for the caller to ask.
 pub fn check_update(
     old: &StreamConfig,

@@ -1,7 +1,7 @@
-//! A stream with replicas on several servers (spec 08b §6, §7; CLUSTER.md §3).
+//! A stream with replicas on several servers.
 //!
-//! The leader checks a message and proposes it ([`proposing`]). Every replica stores what the RAFT group has
-//! committed, in the same order and at the same sequences ([`applying`]). The leader takes every decision that
+//! The leader checks a message and proposes it ([`propose`]). Every replica stores what the RAFT group has
+//! committed, in the same order and at the same sequences ([`apply`]). The leader takes every decision that
 //! depends on local state, and writes it into the entry: a follower never decides otherwise.
 //!
 //! Invariants:
@@ -11,29 +11,29 @@
 //!   group changes at a different point of the log on each server: see [`StoreRules`].
 //! - A leader answers nothing that depends on a proposal before that proposal is applied.
 
-mod applying;
-mod proposing;
-mod review;
+mod apply;
+mod propose;
+mod retention_scan;
 
 use super::Stream;
-use crate::error::StoreError;
-use crate::limits::Limits;
-use crate::positions::SourcePosition;
-use crate::time::Timestamp;
+use crate::store::error::StoreError;
+use crate::store::limits::Limits;
+use crate::store::source_positions::SourcePosition;
 use crate::types::StreamSequence;
-pub use applying::Repairs;
-use applying::{OpenBatch, Truncation};
+use crate::util::time::Timestamp;
+pub use apply::Repairs;
+use apply::{OpenBatch, Truncation};
 use bytes::Bytes;
-use proposing::Leader;
+use propose::Leader;
 use std::collections::BTreeMap;
 
-pub use proposing::QueueLimits;
-pub(super) use proposing::Queued;
-pub use review::Demand;
+pub use propose::QueueLimits;
+pub(super) use propose::Queued;
+pub use retention_scan::Demand;
 
 /// A message as the log of a replicated stream carries it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Agreed {
+pub struct ReplicatedMessage {
     /// In the log: the number of messages proposed before it, refused ones included. In a catch-up: its sequence.
     pub after: u64,
     /// The time that every replica stores it with.
@@ -65,7 +65,7 @@ pub struct StoreRules {
     pub subject: Bytes,
 }
 
-impl Agreed {
+impl ReplicatedMessage {
     /// Whether it stands for a sequence without a message.
     fn is_skip(&self) -> bool {
         self.subject.is_empty() && self.header.is_empty() && self.payload.is_empty()
@@ -99,9 +99,9 @@ pub struct BatchPlace {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
     /// Store a message.
-    Message(Agreed),
+    Message(ReplicatedMessage),
     /// Store a message together with the others of its atomic batch.
-    Batched(BatchPlace, Agreed),
+    Batched(BatchPlace, ReplicatedMessage),
     /// Remove a message that has expired, or that no consumer needs.
     Removal(StreamSequence),
     /// Remove all messages up to this one: an interest stream has no consumers.
@@ -132,7 +132,7 @@ pub enum NotApplied {
 
 /// The state of a replica, as the cluster layer sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Standing {
+pub struct ReplicaStatus {
     /// Replay has ended and the store is a prefix of the stream without holes, so consumers may read it.
     pub is_consistent: bool,
     /// The replica is up to date with its leader, so it answers direct gets.
@@ -156,7 +156,7 @@ pub(super) struct Replica {
     leader: Option<Box<Leader>>,
     /// The end of a snapshot that the store has not reached yet, and the positions of the sources there.
     sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
-    standing: Standing,
+    replica_status: ReplicaStatus,
     limits: QueueLimits,
     /// The first and the last sequence of messages that consumers may not need any more.
     review: Option<(StreamSequence, StreamSequence)>,
@@ -217,20 +217,20 @@ impl Stream {
     }
 
     /// The state of the replica as last set. An unreplicated stream is always in good standing.
-    pub fn standing(&self) -> Standing {
-        let alone = Standing {
+    pub fn replica_status(&self) -> ReplicaStatus {
+        let alone = ReplicaStatus {
             is_consistent: true,
             is_current: true,
             knows_consumers: true,
             lacks_space: false,
         };
-        self.replica.as_ref().map_or(alone, |replica| replica.standing)
+        self.replica.as_ref().map_or(alone, |replica| replica.replica_status)
     }
 
-    /// Notes what the cluster knows about the replica.
-    pub fn set_standing(&mut self, standing: Standing) {
+    /// Records what the cluster knows about the replica.
+    pub fn set_replica_status(&mut self, replica_status: ReplicaStatus) {
         if let Some(replica) = &mut self.replica {
-            replica.standing = standing;
+            replica.replica_status = replica_status;
         }
     }
 
@@ -254,9 +254,10 @@ impl Stream {
         Limits::of(self.store.config())
     }
 
-    /// The limits that the store must be given before it stores `agreed`, if it has others.
-    pub fn limits_needed_for(&self, agreed: &Agreed) -> Option<Limits> {
-        let limits = agreed.rules.as_ref().map_or_else(|| Limits::of(&self.config), |it| it.limits);
+    /// The limits that the store must be given before it stores `committed`, if it has others.
+    pub fn limits_needed_for(&self, committed: &ReplicatedMessage) -> Option<Limits> {
+        let limits =
+            committed.rules.as_ref().map_or_else(|| Limits::of(&self.config), |it| it.limits);
         (limits != self.limits_in_force()).then_some(limits)
     }
 

@@ -1,10 +1,10 @@
 //! Parses deliveries from an origin's consumer: the ack reply subject, and the header that records a stored
-//! message's source (spec 07a §A11.2, §A11.3; ack replies: spec 07b §B3.2).
+//! message's source.
 
-use crate::filestore::record::MAX_SEQUENCE;
-use crate::positions::SourcePosition;
+use crate::store::file::record::MAX_SEQUENCE;
+use crate::store::source_positions::SourcePosition;
 use crate::stream::publish_headers::number;
-use crate::time::Timestamp;
+use crate::util::time::Timestamp;
 use smallvec::SmallVec;
 
 /// Tokens of the short form of an ack reply: `$JS.ACK.<stream>.<consumer>.…`.

@@ -1,11 +1,11 @@
-//! The status of mirrors and sources in API responses (spec 07a §A2.1).
+//! The status of mirrors and sources in API responses.
 
 use super::link::Link;
 use super::request::Kind;
-use crate::api_error::ApiError;
+use crate::api::error::ApiError;
 use crate::config::{ExternalStream, SubjectTransformConfig};
 use crate::stream::Stream;
-use crate::time::Timestamp;
+use crate::util::time::Timestamp;
 use serde::Serialize;
 
 /// The status of a mirror or source.
@@ -40,8 +40,8 @@ fn info_of(link: &Link, now: Timestamp) -> StreamSourceInfo {
         external: link.source.external.clone(),
         lag: link.lag,
         seq: (link.kind == Kind::Source && link.taken > 0).then_some(link.taken),
-        active: link.last_heard.map_or(-1, |heard| {
-            i64::try_from(now.saturating_since(heard).as_nanos()).unwrap_or(i64::MAX)
+        active: link.last_seen.map_or(-1, |last_seen| {
+            i64::try_from(now.saturating_since(last_seen).as_nanos()).unwrap_or(i64::MAX)
         }),
         error: link.error.clone(),
         filter_subject: link.source.filter_subject.clone(),

@@ -1,22 +1,22 @@
 //! The connection to one origin: asking for a consumer, and following what it delivers.
 //!
-//! A link is idle, waits for the time of its next attempt, waits for the answer to a request, or
+//! A link is idle, waits for the time of its next attempt, waits for the reply to a request, or
 //! receives. Whatever goes wrong leads back to waiting for the next attempt.
 
 use super::names::index_name;
 use super::request::Kind;
-use crate::api_error::{ApiError, ErrorKind};
-use crate::clock::ClockStep;
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{ConsumerConfig, StreamSource};
-use crate::positions::SourcePosition;
+use crate::store::source_positions::SourcePosition;
 use crate::stream::message::SubscriptionId;
-use crate::time::Timestamp;
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::time::Duration;
 use sublist::transform::SubjectTransform;
 
 /// How long the reply to a request for a consumer may take. The next attempt follows at once.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a consumer that is there already.
 pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a request for a consumer is repeated meanwhile. Nobody reports a request that was lost
@@ -46,10 +46,10 @@ pub(super) enum Phase {
         /// A subscription that detects the return of a provided consumer that did not answer.
         probe: Option<SubscriptionId>,
     },
-    /// Waiting for an answer.
+    /// Waiting for a reply.
     Asking {
-        answers: SubscriptionId,
-        /// The subject of `answers`.
+        responses: SubscriptionId,
+        /// The subject of `responses`.
         reply: Bytes,
         until: Timestamp,
         /// The time between two repetitions of the request.
@@ -105,7 +105,7 @@ pub(super) struct Link {
     /// How many messages the origin has that are not here yet.
     pub(super) lag: u64,
     /// When the origin's consumer was last heard of.
-    pub(super) last_heard: Option<Timestamp>,
+    pub(super) last_seen: Option<Timestamp>,
     last_request: Option<Timestamp>,
     failures: u32,
     pub(super) error: Option<ApiError>,
@@ -139,7 +139,7 @@ impl Link {
             has_stalled: false,
             delivered: 0,
             lag: 0,
-            last_heard: None,
+            last_seen: None,
             last_request: None,
             failures: 0,
             error: None,
@@ -165,7 +165,7 @@ impl Link {
     }
 
     /// Resumes after this position in the origin.
-    pub(super) fn go_on_after(&mut self, position: SourcePosition) {
+    pub(super) fn resume_after(&mut self, position: SourcePosition) {
         self.origin_sequence = position.sequence;
         self.taken = position.sequence;
         self.next_sequence = position.sequence.saturating_add(1);
@@ -175,18 +175,18 @@ impl Link {
 
     /// Restarts from the beginning, because the origin was recreated.
     pub(super) fn start_anew(&mut self) {
-        self.go_on_after(SourcePosition::default());
+        self.resume_after(SourcePosition::default());
         self.delivered = 0;
         self.is_recreated = true;
     }
 
-    /// Notes that a request is being made.
+    /// Records that a request is being made.
     pub(super) fn asks(&mut self, now: Timestamp) {
         self.last_request = Some(now);
         self.error = None;
     }
 
-    /// Notes that an attempt failed.
+    /// Records that an attempt failed.
     pub(super) fn failed(&mut self, error: Option<ApiError>) {
         // An origin that is only unavailable may be back at any moment.
         let outages =
@@ -200,23 +200,23 @@ impl Link {
     }
 
     /// Resets the backoff, because the origin's consumer is back.
-    pub(super) fn is_heard_of(&mut self) {
+    pub(super) fn is_known_of(&mut self) {
         self.failures = 0;
     }
 
-    /// Notes that a consumer delivers to us from now on.
+    /// Records that a consumer delivers to us from now on.
     pub(super) fn connected(&mut self, deliveries: SubscriptionId, name: &str, now: Timestamp) {
         self.phase = Phase::Receiving { deliveries };
         self.consumer = Bytes::copy_from_slice(name.as_bytes());
         self.delivered = 0;
-        self.last_heard = Some(now);
+        self.last_seen = Some(now);
         self.failures = 0;
         self.error = None;
     }
 
     /// The wall clock was set.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.last_heard.iter_mut().chain(&mut self.last_request));
+        step.shift(self.last_seen.iter_mut().chain(&mut self.last_request));
         match &mut self.phase {
             Phase::Waiting { until, .. } | Phase::Asking { until, .. } => step.shift([until]),
             Phase::Idle | Phase::Receiving { .. } => {}
@@ -233,7 +233,7 @@ impl Link {
             Phase::Waiting { until, .. } | Phase::Asking { until, .. } => Some(*until),
             Phase::Receiving { .. } => {
                 let silence = if self.has_stalled { STALLED_AGAIN_AFTER } else { STALLED_AFTER };
-                self.last_heard.map(|heard| heard.saturating_add(silence))
+                self.last_seen.map(|last_seen| last_seen.saturating_add(silence))
             }
         }
     }
@@ -241,14 +241,14 @@ impl Link {
     /// The subscription the link has.
     pub(super) fn subscription(&self) -> Option<SubscriptionId> {
         match self.phase {
-            Phase::Asking { answers, .. } => Some(answers),
+            Phase::Asking { responses, .. } => Some(responses),
             Phase::Receiving { deliveries } => Some(deliveries),
             Phase::Waiting { probe, .. } => probe,
             Phase::Idle => None,
         }
     }
 
-    /// Notes how many messages follow the one just received.
+    /// Records how many messages follow the one just received.
     pub(super) fn set_pending(&mut self, pending: u64) {
         self.lag = pending.saturating_sub(1);
         self.has_stalled &= pending > 0;

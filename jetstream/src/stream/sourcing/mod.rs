@@ -1,4 +1,4 @@
-//! Mirrors and sources: messages of other streams (spec 07a §A11).
+//! Mirrors and sources: messages of other streams.
 //!
 //! Each origin has a link, which asks the origin for a consumer and follows its deliveries. The
 //! stream's driver holds the subscriptions: it is told which by [`StreamEffect::Subscribe`] and
@@ -7,12 +7,12 @@
 mod delivery;
 mod info;
 mod link;
-mod mirroring;
+mod mirror;
 pub mod names;
 mod recovery;
 mod request;
 mod setup;
-mod sourced;
+mod source;
 #[cfg(test)]
 mod tests;
 
@@ -21,17 +21,17 @@ pub use info::StreamSourceInfo;
 use super::Stream;
 use super::message::{Inbound, Outbound, StreamEffect, SubscriptionId};
 use super::replicated::Queued;
-use crate::clock::ClockStep;
 use crate::config::StreamConfig;
 use crate::headers;
-use crate::time::Timestamp;
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 pub(super) use delivery::is_control;
 use link::{Link, Phase};
 use request::Kind;
 
-/// The most links serviced in one turn, since each may request a consumer.
-const MOST_AT_ONCE: usize = 16;
+/// The maximum number of links serviced in one turn, since each may request a consumer.
+const MAX_PER_TURN: usize = 16;
 
 /// The links of a stream: that of its mirror, or those of its sources in the order of the
 /// configuration.
@@ -213,7 +213,7 @@ impl Stream {
 
     /// Runs the link timers that are due.
     pub(super) fn tick_sourcing(&mut self, now: Timestamp) {
-        let mut left = MOST_AT_ONCE;
+        let mut left = MAX_PER_TURN;
         for number in 0..self.sourcing.links.len() {
             let Some(link) = self.sourcing.link_mut(number) else { break };
             if link.deadline().is_none_or(|deadline| deadline > now) {
@@ -271,17 +271,17 @@ impl Stream {
         match links[number].phase {
             Phase::Receiving { .. } => self.delivered(number, message, now),
             Phase::Waiting { .. } => {
-                links[number].is_heard_of();
+                links[number].is_known_of();
                 self.retry(number, now);
             }
-            _ => self.answered(number, &message, now),
+            _ => self.replied(number, &message, now),
         }
     }
 
     /// Takes in what a consumer delivers.
     fn delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        link.last_heard = Some(now);
+        link.last_seen = Some(now);
         if is_control(&message.header, &message.payload) {
             self.control(number, &message, now);
             return;
@@ -296,7 +296,7 @@ impl Stream {
     fn control(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         if !message.reply.is_empty() {
-            // The answer acknowledges what is stored, so it must not leave before that is durable.
+            // The reply acknowledges what is stored, so it must not leave before that is durable.
             let mut header = b"NATS/1.0\r\n".to_vec();
             super::republish::put(&mut header, headers::LAST_CONSUMER, link.delivered);
             super::republish::put(&mut header, headers::LAST_STREAM, link.origin_sequence);

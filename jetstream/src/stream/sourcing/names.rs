@@ -1,4 +1,4 @@
-//! Names of sources and of the consumers made for them (spec 07a §A11.1, §A11.2).
+//! Names of sources and of the consumers made for them.
 
 use crate::config::{ExternalStream, StreamSource};
 use sha2::{Digest, Sha256};
@@ -87,8 +87,8 @@ pub fn source_hash(
     }
 }
 
-/// What tells a stream from others of its name: a hash of the time of its creation (spec 10a §10.1).
-pub fn identity(created: crate::time::Timestamp) -> String {
+/// What tells a stream from others of its name: a hash of the time of its creation.
+pub fn identity(created: crate::util::time::Timestamp) -> String {
     short_hash(&created.to_string())
 }
 

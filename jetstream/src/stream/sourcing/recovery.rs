@@ -1,11 +1,11 @@
-//! Where sources resume after a restart (spec 07a §A11.4).
+//! Where sources resume after a restart.
 
 use super::delivery::{StoredFrom, read_source_header};
 use super::names::old_origin_name;
 use crate::config::StreamSource;
-use crate::filter::SubjectFilter;
 use crate::headers;
 use crate::store::Lookup;
+use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
 use sublist::transform::transform_untokenize;
 
@@ -38,7 +38,7 @@ impl Stream {
             link.is_position_lost = known.is_lost(&link.index_name);
             let position = known.get(&link.index_name);
             position.is_none_or(|position| {
-                link.go_on_after(position.clone());
+                link.resume_after(position.clone());
                 false
             })
         });
@@ -62,7 +62,7 @@ impl Stream {
                     }
                 };
                 if is_from {
-                    link.go_on_after(position.clone());
+                    link.resume_after(position.clone());
                     self.store.set_source_position(&link.index_name, position.clone());
                 }
                 !is_from
@@ -75,7 +75,7 @@ impl Stream {
 
     /// Records the position of a sourced message that the store does not note by itself: an interest
     /// stream drops it, or a replica applies it before it has learned of its first source.
-    pub(in crate::stream) fn note_source_position(&mut self, header: &[u8]) {
+    pub(in crate::stream) fn record_source_position(&mut self, header: &[u8]) {
         if self.config.mirror.is_none()
             && let Some((StoredFrom::Source(name), position)) =
                 headers::value(header, headers::STREAM_SOURCE).and_then(read_source_header)

@@ -1,11 +1,11 @@
-//! Asking an origin for a consumer (spec 07a §A11.1, §A11.2).
+//! Asking an origin for a consumer.
 
 use super::names::digit;
-use crate::api_error::ApiError;
+use crate::api::error::ApiError;
 use crate::config::{AckPolicy, ConsumerConfig, ExternalStream, StreamSource};
-use crate::filestore::record::MAX_SEQUENCE;
 use crate::gojson;
-use crate::random::Random;
+use crate::store::file::record::MAX_SEQUENCE;
+use crate::util::random::Random;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -161,7 +161,7 @@ pub(super) fn unique_suffix(random: &mut Random) -> String {
     (0..8).map(|_| digit(random.next() >> 7)).collect()
 }
 
-/// The answer to a request for a consumer.
+/// The reply to a request for a consumer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct CreateResponse {

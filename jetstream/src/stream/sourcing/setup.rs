@@ -1,20 +1,20 @@
-//! Requesting a consumer from an origin, and handling the response (spec 07a §A11.1, §A11.2).
+//! Requesting a consumer from an origin, and handling the response.
 
-use super::link::{ANSWER_TIMEOUT, Level, Phase, REPEAT_INTERVAL, RESET_TIMEOUT};
+use super::link::{Level, Phase, REPEAT_INTERVAL, REPLY_TIMEOUT, RESET_TIMEOUT};
 use super::names;
 use super::request::{self, CreateResponse, Kind};
-use crate::api_error::{ApiError, ErrorKind};
+use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::headers;
 use crate::store::PurgeRequest;
 use crate::stream::Stream;
 use crate::stream::message::{Inbound, Outbound, StreamEffect};
-use crate::time::{DateTime, Timestamp};
 use crate::types::{StreamSequence, StreamState};
+use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
 
-/// The prefix of subjects for answers.
-const ANSWER_PREFIX: &str = "$JSC.R";
+/// The prefix of subjects for replies.
+const REPLY_PREFIX: &str = "$JSC.R";
 
 /// Where a source resumes whose position a Go server has not passed on. The stream holds no message
 /// of it, so whatever was copied is among the removed messages: the source resumes after those.
@@ -59,15 +59,15 @@ impl Stream {
         level: Level,
         now: Timestamp,
     ) {
-        // Each attempt has a subject of its own, so that a late answer to the one before is not taken
-        // for the answer to this one.
-        let reply = Bytes::from(self.random.inbox(ANSWER_PREFIX));
-        let answers = self.sourcing.subscription();
+        // Each attempt has a subject of its own, so that a late reply to the one before is not taken
+        // for the reply to this one.
+        let reply = Bytes::from(self.random.inbox(REPLY_PREFIX));
+        let responses = self.sourcing.subscription();
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        self.outbox.push(StreamEffect::Subscribe { id: answers, subject: reply.clone() });
-        let wait = if requested.is_some() { ANSWER_TIMEOUT } else { RESET_TIMEOUT };
+        self.outbox.push(StreamEffect::Subscribe { id: responses, subject: reply.clone() });
+        let wait = if requested.is_some() { REPLY_TIMEOUT } else { RESET_TIMEOUT };
         let (until, interval) = (now.saturating_add(wait), REPEAT_INTERVAL);
-        link.phase = Phase::Asking { answers, reply, until, interval, requested, level };
+        link.phase = Phase::Asking { responses, reply, until, interval, requested, level };
         self.publish_request(number);
     }
 
@@ -158,14 +158,14 @@ impl Stream {
         config
     }
 
-    /// Takes in the answer to a request.
-    pub(super) fn answered(&mut self, number: usize, message: &Inbound, now: Timestamp) {
+    /// Takes in the reply to a request.
+    pub(super) fn replied(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
-        let Phase::Asking { answers, requested, level, interval, .. } = &mut link.phase else {
+        let Phase::Asking { responses, requested, level, interval, .. } = &mut link.phase else {
             return;
         };
         let Some(response) = CreateResponse::decode(&message.payload) else {
-            // Another answer may come; the request times out if it does not.
+            // Another reply may come; the request times out if it does not.
             if link.kind == Kind::Mirror {
                 link.error = Some(ErrorKind::InvalidJson.into());
             }
@@ -186,13 +186,13 @@ impl Stream {
             *interval = interval.saturating_mul(2);
             return;
         }
-        let (answers, requested, level) = (*answers, requested.take(), *level);
+        let (responses, requested, level) = (*responses, requested.take(), *level);
         link.phase = Phase::Idle;
-        self.outbox.push(StreamEffect::Unsubscribe { id: answers });
+        self.outbox.push(StreamEffect::Unsubscribe { id: responses });
         match (response.error, response.config) {
             (None, Some(config)) => {
                 let identity = headers::value(&message.header, headers::STREAM_IDENTITY);
-                self.note_identity(number, identity.unwrap_or_default());
+                self.record_identity(number, identity.unwrap_or_default());
                 self.connect(number, &config, &response.name, response.delivered.start(), now);
             }
             (error, _) => self.refused(number, requested, level, error, now),
@@ -200,7 +200,7 @@ impl Stream {
     }
 
     /// Records the origin's identity. A recreated origin is sourced from its start.
-    fn note_identity(&mut self, number: usize, identity: &[u8]) {
+    fn record_identity(&mut self, number: usize, identity: &[u8]) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let was_known = !identity.is_empty() && !link.identity.is_empty();
         if link.is_recreated || (was_known && link.identity.as_bytes() != identity) {
@@ -324,7 +324,11 @@ impl Stream {
 
     /// Advances a mirror to where its consumer starts, skipping the sequences that the origin no longer has
     /// or that lie before the configured start.
-    fn start_mirror_at(&mut self, delivered: u64, now: Timestamp) -> crate::error::StoreResult<()> {
+    fn start_mirror_at(
+        &mut self,
+        delivered: u64,
+        now: Timestamp,
+    ) -> crate::store::error::StoreResult<()> {
         let state = self.store.fast_state();
         let last = state.last_seq.get();
         if delivered <= last {
@@ -332,7 +336,7 @@ impl Stream {
         }
         if state.messages == 0 && !self.is_replicated() {
             self.purge_store(PurgeRequest {
-                filter: crate::filter::SubjectFilter::All,
+                filter: crate::store::filter::SubjectFilter::All,
                 below: StreamSequence::new(delivered).next(),
                 keep: 0,
             })?;

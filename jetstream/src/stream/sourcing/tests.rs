@@ -1,5 +1,5 @@
 use super::*;
-use crate::api_error::ErrorKind;
+use crate::api::error::ErrorKind;
 use crate::config::{
     DiscardPolicy, ExternalStream, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
@@ -28,10 +28,10 @@ fn transformed(name: &str, from: &str, to: &str) -> StreamSource {
     StreamSource { subject_transforms: vec![transform].into(), ..origin(name) }
 }
 
-/// A request the stream made, and the subscription on which it expects the answer.
+/// A request the stream made, and the subscription on which it expects the reply.
 #[derive(Debug)]
 struct Request {
-    answers: SubscriptionId,
+    responses: SubscriptionId,
     message: Outbound,
 }
 
@@ -56,7 +56,7 @@ fn requests(bench: &mut Bench, time: Duration) -> Vec<Request> {
         .filter_map(|(subscribe, send)| match (subscribe, send) {
             (StreamEffect::Subscribe { id, subject }, StreamEffect::Send(message)) => {
                 assert_eq!(*subject, message.reply);
-                Some(Request { answers: *id, message: message.clone() })
+                Some(Request { responses: *id, message: message.clone() })
             }
             _ => None,
         })
@@ -89,8 +89,8 @@ fn receive(
     bench.effects()
 }
 
-fn answer(bench: &mut Bench, request: &Request, body: &str) -> Vec<StreamEffect> {
-    receive(bench, request.answers, "", "", b"", body)
+fn respond(bench: &mut Bench, request: &Request, body: &str) -> Vec<StreamEffect> {
+    receive(bench, request.responses, "", "", b"", body)
 }
 
 /// Answers a request with a consumer named `C`, and gives the subscription for its deliveries.
@@ -99,8 +99,8 @@ fn connect(bench: &mut Bench, request: &Request, delivered: u64) -> Subscription
         "{{\"name\":\"C\",\"config\":{{\"deliver_subject\":\"$JS.X.y\"}},\
          \"delivered\":{{\"stream_seq\":{delivered}}}}}"
     );
-    let effects = answer(bench, request, &body);
-    assert!(effects.contains(&StreamEffect::Unsubscribe { id: request.answers }));
+    let effects = respond(bench, request, &body);
+    assert!(effects.contains(&StreamEffect::Unsubscribe { id: request.responses }));
     effects
         .iter()
         .find_map(|effect| match effect {
@@ -186,9 +186,9 @@ fn prefixes_lead_to_another_account() {
     };
     let away = |source: StreamSource| StreamSource { external: Some(external.clone()), ..source };
     let mut bench = Bench::new(mirror(away(origin("O"))));
-    let asked = request(&mut bench);
-    assert_eq!(asked.subject(), "$JS.hub.API.CONSUMER.CREATE.O");
-    let deliver = asked.config()["deliver_subject"].as_str().expect("text").to_owned();
+    let requested = request(&mut bench);
+    assert_eq!(requested.subject(), "$JS.hub.API.CONSUMER.CREATE.O");
+    let deliver = requested.config()["deliver_subject"].as_str().expect("text").to_owned();
     assert!(deliver.starts_with("deliver.M."), "{deliver}");
     let mut bench = Bench::new(sourcing(vec![away(origin("O"))]));
     let deliver = request(&mut bench).config()["deliver_subject"].clone();
@@ -237,8 +237,8 @@ fn info_of_a_mirror_that_never_heard_of_its_origin() {
 #[test]
 fn sequences_the_origin_no_longer_has_are_skipped() {
     let mut bench = Bench::new(mirror(origin("O")));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     deliver(&mut bench, on, "foo", 5, 2, &[]);
     assert_eq!(bench.held(), [1, 5]);
@@ -248,8 +248,8 @@ fn sequences_the_origin_no_longer_has_are_skipped() {
 #[test]
 fn empty_mirror_starts_where_its_origin_does() {
     let mut bench = Bench::new(mirror(origin("O")));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 99);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 99);
     assert_eq!(bench.stream.last_sequence(), sequence(99));
     deliver(&mut bench, on, "foo", 100, 1, &[]);
     let state = bench.stream.state();
@@ -260,17 +260,17 @@ fn empty_mirror_starts_where_its_origin_does() {
 fn mirror_goes_on_after_its_last_message() {
     let start = StreamSource { opt_start_seq: 50, ..origin("O") };
     let mut bench = Bench::new(mirror(start));
-    let asked = request(&mut bench);
-    assert_eq!(asked.config()["deliver_policy"], "by_start_sequence");
-    assert_eq!(asked.config()["opt_start_seq"], 50);
-    let on = connect(&mut bench, &asked, 49);
+    let requested = request(&mut bench);
+    assert_eq!(requested.config()["deliver_policy"], "by_start_sequence");
+    assert_eq!(requested.config()["opt_start_seq"], 50);
+    let on = connect(&mut bench, &requested, 49);
     deliver(&mut bench, on, "foo", 50, 1, &[]);
     let now = bench.now;
     bench.stream.start(now);
-    let asked = request(&mut bench);
-    assert_eq!(asked.config()["opt_start_seq"], 51);
+    let requested = request(&mut bench);
+    assert_eq!(requested.config()["opt_start_seq"], 51);
     // What it delivered to nobody is skipped.
-    let on = connect(&mut bench, &asked, 60);
+    let on = connect(&mut bench, &requested, 60);
     deliver(&mut bench, on, "foo", 61, 1, &[]);
     assert_eq!(bench.held(), [50, 61]);
 }
@@ -278,8 +278,8 @@ fn mirror_goes_on_after_its_last_message() {
 #[test]
 fn lost_repeated_and_foreign_deliveries_are_told_apart() {
     let mut bench = Bench::new(mirror(origin("O")));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     let other = "$JS.ACK.O.D.1.2.2.1700000000000000000.0";
     receive(&mut bench, on, "foo", other, b"", "x");
@@ -295,15 +295,15 @@ fn lost_repeated_and_foreign_deliveries_are_told_apart() {
     assert!(is_waiting(&bench));
     deliver(&mut bench, on, "foo", 3, 4, &[]);
     assert_eq!(bench.held(), [1, 2], "the subscription is gone");
-    let asked = requests(&mut bench, seconds(3));
-    assert_eq!(asked[0].config()["opt_start_seq"], 3);
+    let requested = requests(&mut bench, seconds(3));
+    assert_eq!(requested[0].config()["opt_start_seq"], 3);
 }
 
 #[test]
 fn heartbeat_finds_lost_deliveries_and_keeps_the_link_alive() {
     let mut bench = Bench::new(mirror(origin("O")));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     let heartbeat = |bench: &mut Bench, delivered: u64| {
         let header = format!(
@@ -324,15 +324,15 @@ fn heartbeat_finds_lost_deliveries_and_keeps_the_link_alive() {
 #[test]
 fn silent_origin_is_asked_anew() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     assert!(requests(&mut bench, seconds(3)).is_empty());
-    let asked = requests(&mut bench, seconds(1));
-    assert_eq!(asked[0].config()["opt_start_seq"], 2);
+    let requested = requests(&mut bench, seconds(1));
+    assert_eq!(requested[0].config()["opt_start_seq"], 2);
     let info = &bench.stream.sources_info(bench.now)[0];
     assert_eq!(info.active, 4_000_000_000);
-    connect(&mut bench, &asked[0], 1);
+    connect(&mut bench, &requested[0], 1);
     assert!(requests(&mut bench, seconds(9)).is_empty(), "the connection may be slow");
     assert_eq!(requests(&mut bench, seconds(2)).len(), 1);
 }
@@ -357,9 +357,9 @@ fn subscription_in(effects: &[StreamEffect]) -> Option<SubscriptionId> {
 fn deliveries_of_a_consumer_that_was_not_reset_do_not_count_as_stored() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         let mut bench = Bench::new(config);
-        let asked = request(&mut bench);
+        let requested = request(&mut bench);
         let body = r#"{"name":"C","config":{},"delivered":{"consumer_seq":3,"stream_seq":3}}"#;
-        let on = subscription_in(&answer(&mut bench, &asked, body)).expect("a subscription");
+        let on = subscription_in(&respond(&mut bench, &requested, body)).expect("a subscription");
         assert_eq!(acknowledged(&mut bench, on), "0");
         deliver(&mut bench, on, "foo", 4, 4, &[]);
         assert!(is_waiting(&bench) && bench.stream.last_sequence().is_zero());
@@ -369,8 +369,8 @@ fn deliveries_of_a_consumer_that_was_not_reset_do_not_count_as_stored() {
 #[test]
 fn mirror_neither_acknowledges_nor_skips_a_message_that_it_refused() {
     let mut bench = Bench::new(StreamConfig { max_msg_size: 1, ..mirror(origin("O")) });
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     deliver(&mut bench, on, "foo", 2, 2, &[("Too", "large")]);
     assert_eq!(acknowledged(&mut bench, on), "1");
@@ -384,13 +384,13 @@ fn late_reply_counts_unless_a_repetition_redirects_its_consumer() {
         let mut bench = Bench::new(sourcing(vec![origin("O")]));
         let first = request(&mut bench);
         bench.wait(seconds(4));
-        let second = Request { answers: first.answers, message: bench.sent().remove(0) };
+        let second = Request { responses: first.responses, message: bench.sent().remove(0) };
         assert_eq!(first.message.reply, second.message.reply);
-        let connects = [first, second].map(|asked| {
-            let mut config = asked.config();
+        let connects = [first, second].map(|requested| {
+            let mut config = requested.config();
             config["durable_name"] = durable.into();
             let body = serde_json::json!({ "name": "C", "config": config }).to_string();
-            let effects = answer(&mut bench, &asked, &body);
+            let effects = respond(&mut bench, &requested, &body);
             bench.wait(seconds(3));
             subscription_in(&effects).is_some()
         });
@@ -402,16 +402,20 @@ fn late_reply_counts_unless_a_repetition_redirects_its_consumer() {
 fn unavailable_origin_is_asked_again_without_backoff() {
     let mut bench = Bench::new(mirror(origin("O")));
     for code in [10008, 10118, 10119, 10008] {
-        let asked = requests(&mut bench, seconds(3)).remove(0);
-        answer(&mut bench, &asked, &format!(r#"{{"error":{{"code":503,"err_code":{code}}}}}"#));
+        let requested = requests(&mut bench, seconds(3)).remove(0);
+        respond(
+            &mut bench,
+            &requested,
+            &format!(r#"{{"error":{{"code":503,"err_code":{code}}}}}"#),
+        );
     }
 }
 
 #[test]
 fn flow_control_is_answered_with_what_is_stored_once_it_is_durable() {
     let mut bench = Bench::new(mirror(origin("O")));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 4);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 4);
     let header = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
     let time = START.nanos();
     let message = |reply: &str, header: &[u8], payload: &'static str| Inbound {
@@ -447,19 +451,19 @@ fn flow_control_is_answered_with_what_is_stored_once_it_is_durable() {
 #[test]
 fn error_of_the_origin_is_shown_until_it_is_asked_again() {
     let mut bench = Bench::new(mirror(origin("O")));
-    let asked = request(&mut bench);
+    let requested = request(&mut bench);
     let body = r#"{"error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
-    let effects = answer(&mut bench, &asked, body);
+    let effects = respond(&mut bench, &requested, body);
     assert!(effects.contains(&StreamEffect::Warn(
         "JetStream error response for create mirror consumer: stream not found (10059)".to_owned()
     )));
     let info = bench.stream.mirror_info(bench.now).expect("a mirror");
     assert_eq!(info.error, Some(ErrorKind::StreamNotFound.into()));
     assert!(requests(&mut bench, seconds(11)).is_empty(), "it backs off");
-    let asked = requests(&mut bench, seconds(2));
-    assert_eq!(asked.len(), 1);
+    let requested = requests(&mut bench, seconds(2));
+    assert_eq!(requested.len(), 1);
     assert_eq!(bench.stream.mirror_info(bench.now).expect("a mirror").error, None);
-    let answer_without_consumer = answer(&mut bench, &asked[0], "{}");
+    let answer_without_consumer = respond(&mut bench, &requested[0], "{}");
     assert!(!answer_without_consumer.is_empty());
     let info = bench.stream.mirror_info(bench.now).expect("a mirror");
     let error = info.error.expect("an error");
@@ -469,13 +473,13 @@ fn error_of_the_origin_is_shown_until_it_is_asked_again() {
 #[test]
 fn answer_that_does_not_come_is_waited_for_half_a_minute() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
-    let asked = request(&mut bench);
+    let requested = request(&mut bench);
     assert!(requests(&mut bench, seconds(29)).is_empty());
-    let effects = answer(&mut bench, &asked, "not json");
+    let effects = respond(&mut bench, &requested, "not json");
     assert!(matches!(&effects[..], [StreamEffect::Warn(_)]), "{effects:?}");
     bench.wait(seconds(1));
     let effects = bench.effects();
-    assert!(effects.contains(&StreamEffect::Unsubscribe { id: asked.answers }));
+    assert!(effects.contains(&StreamEffect::Unsubscribe { id: requested.responses }));
     assert!(subscription_in(&effects).is_some(), "the next attempt follows at once");
 }
 
@@ -486,7 +490,7 @@ fn older_origin_is_asked_for_a_plain_consumer() {
         let first = request(&mut bench);
         let body = format!(r#"{{"error":{{"code":400,"err_code":{code}}}}}"#);
         bench.stream.received(
-            first.answers,
+            first.responses,
             Inbound { payload: Bytes::from(body.clone()), ..Inbound::default() },
             bench.now,
         );
@@ -495,7 +499,7 @@ fn older_origin_is_asked_for_a_plain_consumer() {
         assert_eq!(between.message.header, "NATS/1.0\r\nNats-Required-Api-Level: 4\r\n\r\n");
         assert_eq!(between.config(), first.config());
         bench.stream.received(
-            between.answers,
+            between.responses,
             Inbound { payload: Bytes::from(body), ..Inbound::default() },
             bench.now,
         );
@@ -519,24 +523,24 @@ fn provided_consumer_is_reset_and_must_use_flow_control() {
     let durable = StreamSource { consumer: Some(consumer), ..origin("O") };
     for (config, err_code) in [(mirror(durable.clone()), 10214), (sourcing(vec![durable]), 10217)] {
         let mut bench = Bench::new(config);
-        let asked = request(&mut bench);
-        assert_eq!(asked.subject(), "$JS.API.CONSUMER.RESET.O.DUR");
+        let requested = request(&mut bench);
+        assert_eq!(requested.subject(), "$JS.API.CONSUMER.RESET.O.DUR");
         let is_source = bench.stream.mirror_info(START).is_none();
         let expected = "NATS/1.0\r\nNats-Required-Api-Level: 5\r\nNats-Stream-Identity: \r\n\r\n";
-        assert_eq!(asked.message.header, if is_source { expected } else { "" });
-        assert_eq!(asked.message.payload, "");
+        assert_eq!(requested.message.header, if is_source { expected } else { "" });
+        assert_eq!(requested.message.payload, "");
         let with = |policy: &str| {
             format!(
                 "{{\"name\":\"DUR\",\"config\":{{\"ack_policy\":\"{policy}\",\
                  \"deliver_subject\":\"deliver.here\"}},\"delivered\":{{\"stream_seq\":0}}}}"
             )
         };
-        answer(&mut bench, &asked, &with("explicit"));
+        respond(&mut bench, &requested, &with("explicit"));
         let infos = bench.stream.sources_info(START);
         let info = bench.stream.mirror_info(START).unwrap_or_else(|| infos[0].clone());
         assert_eq!(info.error.expect("an error").err_code, err_code);
-        let asked = requests(&mut bench, seconds(13)).remove(0);
-        let effects = answer(&mut bench, &asked, &with("flow_control"));
+        let requested = requests(&mut bench, seconds(13)).remove(0);
+        let effects = respond(&mut bench, &requested, &with("flow_control"));
         assert!(effects.iter().any(|effect| matches!(
             effect,
             StreamEffect::Subscribe { subject, .. } if subject == "deliver.here"
@@ -565,16 +569,16 @@ fn provided_consumer_that_is_heard_of_is_asked_at_once() {
         let heartbeat = b"NATS/1.0 100 Idle Heartbeat\r\n\r\n";
         let effects = receive(&mut bench, probe, "deliver.here", "", heartbeat, "");
         assert!(effects.contains(&StreamEffect::Unsubscribe { id: probe }));
-        let asked = request(&mut bench);
-        assert_eq!(asked.subject(), "$JS.API.CONSUMER.RESET.O.DUR");
+        let requested = request(&mut bench);
+        assert_eq!(requested.subject(), "$JS.API.CONSUMER.RESET.O.DUR");
     }
 }
 
 #[test]
 fn mirror_that_has_caught_up_says_so_once() {
     let mut bench = Bench::new(StreamConfig { mirror_direct: true, ..mirror(origin("O")) });
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     let far = "$JS.ACK.O.C.1.1.1.1700000000000000000.10";
     let effects = receive(&mut bench, on, "foo", far, b"", "x");
     assert!(!effects.contains(&StreamEffect::MirrorCaughtUp));
@@ -585,8 +589,8 @@ fn mirror_that_has_caught_up_says_so_once() {
 #[test]
 fn sourced_message_tells_where_it_is_from() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 6);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 6);
     deliver(
         &mut bench,
         on,
@@ -611,8 +615,8 @@ fn sourced_message_tells_where_it_is_from() {
 #[test]
 fn sourced_subjects_are_transformed() {
     let mut bench = Bench::new(sourcing(vec![transformed("O", "foo.*", "bar.$1")]));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo.a", 1, 1, &[]);
     deliver(&mut bench, on, "other", 2, 2, &[]);
     assert_eq!(bench.load(1).subject(), b"bar.a");
@@ -631,14 +635,14 @@ fn source_names_its_consumer_by_all_it_has() {
     assert_eq!(config["name"], format!("JS_SRC_{}", names::short_hash(&id)));
     assert_eq!(config["metadata"]["_nats.src.stream"], "S");
     let mut bench = Bench::new(sourcing(vec![filtered("O", "a"), filtered("O", "b")]));
-    let asked = requests(&mut bench, Duration::from_millis(200));
+    let requested = requests(&mut bench, Duration::from_millis(200));
     let hash = names::short_hash(&format!("{id} O b >"));
-    assert!(asked.iter().any(|request| request.config()["name"] == format!("JS_SRC_{hash}")));
+    assert!(requested.iter().any(|request| request.config()["name"] == format!("JS_SRC_{hash}")));
 }
 
 #[test]
 fn source_starts_where_it_is_told_to_or_at_the_last_local_time() {
-    let at = |text: &str| crate::time::DateTime::parse(text).expect("a time");
+    let at = |text: &str| crate::util::time::DateTime::parse(text).expect("a time");
     let early = StreamSource { opt_start_time: Some(at("2020-01-01T00:00:00Z")), ..origin("O") };
     let by_sequence = StreamSource { opt_start_seq: 7, ..origin("O") };
     let mut bench = Bench::new(sourcing(vec![by_sequence]));
@@ -667,15 +671,15 @@ fn full_stream_makes_its_source_wait() {
         discard: DiscardPolicy::New,
         ..sourcing(vec![origin("O")])
     });
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     let effects = deliver(&mut bench, on, "foo", 2, 2, &[]);
     assert_eq!(effects, [StreamEffect::Unsubscribe { id: on }], "and warns of nothing");
     bench.stream.remove(sequence(1), START).expect("open");
-    let asked = requests(&mut bench, seconds(3));
-    assert_eq!(asked[0].config()["opt_start_seq"], 2);
-    let on = connect(&mut bench, &asked[0], 1);
+    let requested = requests(&mut bench, seconds(3));
+    assert_eq!(requested[0].config()["opt_start_seq"], 2);
+    let on = connect(&mut bench, &requested[0], 1);
     deliver(&mut bench, on, "foo", 2, 1, &[]);
     assert_eq!(bench.held(), [2]);
 }
@@ -685,8 +689,8 @@ fn repeated_ids_of_sources_are_passed_over_within_a_window() {
     let with = |duplicate_window| {
         let mut bench =
             Bench::new(StreamConfig { duplicate_window, ..sourcing(vec![origin("O")]) });
-        let asked = request(&mut bench);
-        let on = connect(&mut bench, &asked, 0);
+        let requested = request(&mut bench);
+        let on = connect(&mut bench, &requested, 0);
         deliver(&mut bench, on, "foo", 1, 1, &[("Nats-Msg-Id", "x")]);
         deliver(&mut bench, on, "foo", 2, 2, &[("Nats-Msg-Id", "x")]);
         deliver(&mut bench, on, "foo", 3, 3, &[]);
@@ -702,9 +706,9 @@ fn sourced_counters_are_added_up_over_sources() {
         allow_msg_counter: true,
         ..sourcing(vec![transformed("A", "a.>", "c.>"), transformed("B", "b.>", "c.>")])
     });
-    let asked = requests(&mut bench, Duration::from_millis(200));
+    let requested = requests(&mut bench, Duration::from_millis(200));
     let on: Vec<SubscriptionId> =
-        asked.iter().map(|request| connect(&mut bench, request, 0)).collect();
+        requested.iter().map(|request| connect(&mut bench, request, 0)).collect();
     let subject_of = |request: &Request| {
         if request.message.payload.starts_with(br#"{"stream_name":"A""#) { "a.x" } else { "b.x" }
     };
@@ -712,7 +716,7 @@ fn sourced_counters_are_added_up_over_sources() {
         let reply = format!("$JS.ACK.O.C.1.{number}.{number}.1700000000000000000.0");
         let header = header(&[("Nats-Incr", "+1")]);
         let payload = format!(r#"{{"val":"{value}"}}"#);
-        receive(bench, on[which], subject_of(&asked[which]), &reply, &header, &payload);
+        receive(bench, on[which], subject_of(&requested[which]), &reply, &header, &payload);
     };
     count(&mut bench, 0, 1, "10");
     count(&mut bench, 1, 1, "5");
@@ -752,8 +756,8 @@ fn sources_go_on_after_a_restart() {
 #[test]
 fn sources_come_and_go_with_the_configuration() {
     let mut bench = Bench::new(sourcing(vec![origin("A"), origin("B")]));
-    let asked = requests(&mut bench, Duration::from_millis(200));
-    for request in &asked {
+    let requested = requests(&mut bench, Duration::from_millis(200));
+    for request in &requested {
         connect(&mut bench, request, 0);
     }
     bench.update(sourcing(vec![origin("B"), origin("C")])).expect("allowed");
@@ -771,8 +775,8 @@ fn sources_come_and_go_with_the_configuration() {
     assert_eq!(deletes[0].subject, delete);
     let dropped = effects.iter().filter(|e| matches!(e, StreamEffect::Unsubscribe { .. })).count();
     assert_eq!(dropped, 1, "that of A");
-    let asked = request(&mut bench);
-    assert_eq!(asked.subject(), "$JS.API.CONSUMER.CREATE.C");
+    let requested = request(&mut bench);
+    assert_eq!(requested.subject(), "$JS.API.CONSUMER.CREATE.C");
     let names: Vec<String> =
         bench.stream.sources_info(bench.now).into_iter().map(|info| info.name).collect();
     assert_eq!(names, ["B", "C"]);
@@ -781,8 +785,8 @@ fn sources_come_and_go_with_the_configuration() {
 #[test]
 fn promoted_mirror_takes_messages_of_its_own() {
     let mut bench = Bench::new(mirror(origin("O")));
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     bench.update(config(&["foo"])).expect("allowed");
     let effects = bench.effects();
@@ -815,8 +819,8 @@ fn deleted_stream_has_its_consumers_deleted_but_not_provided_ones() {
 #[test]
 fn mirror_out_of_step_starts_over() {
     let mut bench = Bench::new(StreamConfig { max_msg_size: 1, ..mirror(origin("O")) });
-    let asked = request(&mut bench);
-    let on = connect(&mut bench, &asked, 0);
+    let requested = request(&mut bench);
+    let on = connect(&mut bench, &requested, 0);
     deliver(&mut bench, on, "foo", 1, 1, &[]);
     let large = "$JS.ACK.O.C.1.2.2.1700000000000000000.0";
     let effects = receive(&mut bench, on, "foo", large, b"", "xx");

@@ -1,12 +1,12 @@
 //! Streams in files whose server loses power at any moment.
 
 use super::*;
-use crate::conformance::Zeros;
 use crate::disk::{Disk, Fault, SimDisk, remove_dir_if_exists};
-use crate::error::StoreResult;
-use crate::filestore::{FileStore, FileStoreOptions};
+use crate::store::conformance::Zeros;
+use crate::store::error::StoreResult;
+use crate::store::file::{FileStore, FileStoreOptions};
 use crate::stream::context::StagingArea;
-use crate::time::DateTime;
+use crate::util::time::DateTime;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -68,8 +68,8 @@ fn publish(stream: &mut Stream, fields: &[(&str, &str)], payload: &str) -> Publi
     stream.publish(message, START)
 }
 
-/// The answers that leave now.
-fn answers(stream: &mut Stream) -> Vec<String> {
+/// The replies that leave now.
+fn responses(stream: &mut Stream) -> Vec<String> {
     std::iter::from_fn(|| stream.poll_effect())
         .filter_map(|effect| match effect {
             StreamEffect::Send(message) => {
@@ -136,7 +136,7 @@ fn acknowledged_messages_survive_power_loss_at_any_call() {
                 if stream.sync().is_err() {
                     return;
                 }
-                told.extend(answers(stream));
+                told.extend(responses(stream));
             }
         },
         |told, found, context| {
@@ -157,7 +157,7 @@ fn atomic_batch_is_whole_or_absent_after_power_loss_at_any_call() {
                 if stream.sync().is_err() {
                     return;
                 }
-                told.extend(answers(stream));
+                told.extend(responses(stream));
                 for number in 1..=4 {
                     let text = number.to_string();
                     let mut fields =
@@ -171,7 +171,9 @@ fn atomic_batch_is_whole_or_absent_after_power_loss_at_any_call() {
                     return;
                 }
                 told.extend(
-                    answers(stream).into_iter().filter(|answer| answer.contains(r#""count""#)),
+                    responses(stream)
+                        .into_iter()
+                        .filter(|response| response.contains(r#""count""#)),
                 );
             },
             |told, found, context| {

@@ -1,22 +1,22 @@
 //! Tests of the stream as a whole, on stores in memory and on simulated disks.
 
-mod direct_getting;
+mod direct_get;
 mod durable;
-mod publishing;
-mod removing;
-mod retaining;
-mod rolling_up;
-mod scheduling;
+mod publish;
+mod removal;
+mod retention;
+mod rollup;
+mod schedules;
 mod tracing;
-mod updating;
+mod update;
 
 use super::config::{ConfigContext, check_update, validate};
 use super::*;
-use crate::api_error::ApiError;
+use crate::api::error::ApiError;
 use crate::config::StorageType;
-use crate::filter::SubjectFilter;
-use crate::memstore::MemoryStore;
-use crate::message::StoredMessage;
+use crate::store::filter::SubjectFilter;
+use crate::store::memory::MemoryStore;
+use crate::store::message::StoredMessage;
 use std::time::Duration;
 
 /// The moment at which tests start.
@@ -67,7 +67,7 @@ impl Bench {
         Bench { stream, now: START }
     }
 
-    /// The answers and other effects since the last time.
+    /// The replies and other effects since the last time.
     pub(super) fn effects(&mut self) -> Vec<StreamEffect> {
         let last = self.stream.last_sequence();
         self.stream.committed(last);
@@ -106,10 +106,10 @@ impl Bench {
     /// Publishes and gives the text of the one answer; empty when there is none.
     pub(super) fn ack(&mut self, subject: &str, fields: &[(&str, &str)], payload: &str) -> String {
         let (_, sent) = self.publish_all(subject, fields, payload, "reply");
-        let mut answers = sent.into_iter().filter(|message| message.subject == "reply");
-        let answer = answers.next().map(|message| message.payload).unwrap_or_default();
-        assert_eq!(answers.next(), None, "one answer");
-        String::from_utf8(answer.to_vec()).expect("text")
+        let mut responses = sent.into_iter().filter(|message| message.subject == "reply");
+        let response = responses.next().map(|message| message.payload).unwrap_or_default();
+        assert_eq!(responses.next(), None, "one answer");
+        String::from_utf8(response.to_vec()).expect("text")
     }
 
     /// Publishes a message that must be stored.

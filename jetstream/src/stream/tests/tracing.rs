@@ -25,7 +25,7 @@ fn trace(
         if let Some(traced) = bench.stream.take_traced() {
             return traced;
         }
-        bench.stream.next_part(bench.now);
+        bench.stream.next_step(bench.now);
     }
 }
 

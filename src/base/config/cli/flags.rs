@@ -1,4 +1,4 @@
-//! The flags of the command line and what they set (spec 02 §7.1).
+//! The flags of the command line and what they set.
 
 use super::help::USAGE;
 use crate::base::config::hints::nearest;

@@ -1,4 +1,4 @@
-//! The command line of `nats-server` (spec 02 §7): from arguments to what the process does.
+//! The command line of `nats-server`: from arguments to what the process does.
 //!
 //! [`evaluate`] reads flags and configuration file and returns an [`Action`]; it prints nothing
 //! and ends nothing. Flags are applied twice, before and after the file, since they name the file
@@ -78,7 +78,7 @@ pub struct SignalRequest {
 /// A server to be started.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Startup {
-    /// The options of flags and file, before the baseline is set.
+    /// The options of flags and file, before the defaults are applied.
     pub options: Options,
     /// What the file gave reason to warn of.
     pub report: Report,

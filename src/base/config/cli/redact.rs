@@ -1,4 +1,4 @@
-//! Taking secrets out of the command line before it is shown anywhere (spec 02 §7.3).
+//! Taking secrets out of the command line before it is shown anywhere.
 
 use crate::base::config::url::{Url, UserInfo};
 

@@ -1,4 +1,4 @@
-//! The checksum of a configuration (spec 02 §1.11): SHA-256 of its JSON form.
+//! The checksum of a configuration: SHA-256 of its JSON form.
 //!
 //! Formatting, comments and quoting do not change it; includes and variables are resolved. The
 //! JSON form is sorted by key and escapes `<`, `>` and `&`, as the reference's encoder does.

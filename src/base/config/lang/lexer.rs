@@ -2,7 +2,7 @@
 //!
 //! A state machine with a stack. What may follow a value depends on where the value stands, so
 //! that state is pushed before a value is read and taken back after it. The states and their
-//! transitions are those of spec 02 §1.2-§1.8, including the quirks listed there; each state's
+//! transitions are the reference's, including the quirks listed there; each state's
 //! function consumes some input and names the next state.
 
 use std::fmt::Display;

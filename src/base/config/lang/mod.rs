@@ -1,4 +1,4 @@
-//! The configuration language (spec 02 §1): text in, a table of values with positions out.
+//! The configuration language: text in, a table of values with positions out.
 //!
 //! The language is forgiving in ways that configurations in the field rely on: separators are
 //! optional, JSON is a subset, most text needs no quotes. [`lexer`] implements that surface as a

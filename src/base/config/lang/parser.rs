@@ -2,7 +2,7 @@
 //!
 //! Containers under construction stand on a stack, so nesting costs no recursion here. Keys stand
 //! on a stack of their own: a key that never got a value stays there and names the next container
-//! that ends, a quirk of the language that configurations may depend on (spec 02 §1.5).
+//! that ends, a quirk of the language that configurations may depend on.
 //!
 //! Variables and includes could make a small text arbitrarily large. The constants below bound
 //! what they expand to; a configuration made by hand does not come near them.

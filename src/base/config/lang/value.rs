@@ -294,7 +294,7 @@ impl Kind {
     }
 }
 
-/// The most bytes of nested values that are printed into an error text.
+/// The maximum number of bytes of nested values that are printed into an error text.
 const PRINTED_LIMIT: u64 = 4096;
 
 impl fmt::Display for Value {

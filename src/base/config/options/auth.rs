@@ -1,4 +1,4 @@
-//! Users, permissions and the authorization callout (spec 02 §5.7, spec 03 §2 and §12).
+//! Users, permissions and the authorization callout.
 
 use crate::base::config::secret::Secret;
 use jetstream::rate_limit::RateLimit;

@@ -1,4 +1,4 @@
-//! Reading `authorization {}`, users and permissions (spec 02 §5.7).
+//! Reading `authorization {}`, users and permissions.
 
 use super::account::GLOBAL_ACCOUNT;
 use super::auth::{
@@ -315,7 +315,7 @@ impl Loader<'_> {
                 }
             }
         }
-        // Who may only answer must not publish anything else.
+        // Who may only reply must not publish anything else.
         if permissions.responses.is_some() {
             permissions.publish.get_or_insert_default().allow.get_or_insert_default();
         }

@@ -1,4 +1,4 @@
-//! `cluster {}` (spec 02 §5.1).
+//! `cluster {}`.
 
 use super::auth::{Permissions, SubjectPermission};
 use super::compression::{CompressionMode, CompressionOptions};

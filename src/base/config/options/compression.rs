@@ -1,4 +1,4 @@
-//! Compression of routes and leafnode connections (spec 02 §2.4).
+//! Compression of routes and leafnode connections.
 
 use crate::base::config::text::SignedDuration;
 

@@ -1,4 +1,4 @@
-//! `gateway {}` (spec 02 §5.2).
+//! `gateway {}`.
 
 use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;

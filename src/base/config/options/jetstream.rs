@@ -1,4 +1,4 @@
-//! `jetstream` (spec 02 §5.12).
+//! `jetstream`.
 
 use super::{Options, defaults};
 use crate::base::config::lang::{Kind, Table, Value};
@@ -69,7 +69,7 @@ pub struct JetStreamOptions {
     pub shards: Option<usize>,
 }
 
-/// The most shards of JetStream. Each has two threads or more, and every list of streams asks all of them.
+/// The maximum number of shards of JetStream. Each has two threads or more, and every list of streams asks all of them.
 pub const MAX_SHARDS: usize = 256;
 
 impl JetStreamOptions {

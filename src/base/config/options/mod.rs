@@ -1,8 +1,8 @@
-//! The options of a server: one typed tree per configuration, with its defaults (spec 02 §3-§5).
+//! The options of a server: one typed tree per configuration, with its defaults.
 //!
 //! Options come to be in layers: an empty tree, the command line's flags, the file, the flags
-//! again, then [`Options::set_baseline`] fills what nobody set and
-//! [`validate`](crate::base::config::validate) checks what belongs together. Until the baseline is set,
+//! again, then [`Options::apply_defaults`] fills what nobody set and
+//! [`validate`](crate::base::config::validate) checks what belongs together. Until the defaults are applied,
 //! zero, empty and `None` mean "not configured". Afterwards the tree is complete, lives in an
 //! `Arc<Options>` and does not change; a reload builds a new one and compares.
 
@@ -24,7 +24,7 @@ pub mod tls;
 pub mod websocket;
 
 mod auth_parse;
-mod baseline;
+pub mod defaults;
 mod rate_limit;
 mod top;
 
@@ -50,14 +50,12 @@ use std::time::Duration;
 use tls::TlsOptions;
 use websocket::WebsocketOptions;
 
-pub use baseline::defaults;
-
 /// Everything an operator can configure. Field docs name the configuration key; sizes are bytes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
     /// The configuration file as named on the command line, empty without one.
     pub config_file: String,
-    /// `sha256:…` of the configuration file's content (spec 02 §1.11), empty without one.
+    /// `sha256:…` of the configuration file's content, empty without one.
     pub config_digest: String,
     /// `-t`: only check the configuration.
     pub check_config: bool,
@@ -181,7 +179,7 @@ pub struct Options {
     pub rate_limit: RateLimit,
     /// `authorization { proxy_required }`.
     pub proxy_required: bool,
-    /// Whether a top-level `authorization {}` block was present (spec 02 §6.3).
+    /// Whether a top-level `authorization {}` block was present.
     pub authorization_defined: bool,
     /// Users of the `authorization` block and of all accounts.
     pub users: Vec<User>,
@@ -248,7 +246,7 @@ pub struct Options {
     pub ocsp_cache: Option<OcspCacheOptions>,
 
     /// Switches the file sets explicitly; they win over the snapshot of the command line when
-    /// the file is reloaded (spec 02 §11.2).
+    /// the file is reloaded.
     pub explicit_in_file: BTreeMap<Switch, bool>,
 }
 
@@ -292,7 +290,7 @@ impl Options {
     #[must_use]
     pub fn with_defaults() -> Options {
         let mut options = Options::default();
-        options.set_baseline();
+        options.apply_defaults();
         options
     }
 
@@ -342,7 +340,7 @@ impl Options {
         })
     }
 
-    /// Whether the server is told to join the JetStream domain of its hub, if that is its own (spec 08b §18). A
+    /// Whether the server is told to join the JetStream domain of its hub, if that is its own. A
     /// cluster does so unless `extension_hint` forbids it, a single server only if that asks for it.
     pub fn may_extend_domain(&self) -> bool {
         let hint = self.jetstream.extension_hint.to_lowercase();

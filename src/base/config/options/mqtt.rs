@@ -1,4 +1,4 @@
-//! `mqtt {}` (spec 02 §5.6).
+//! `mqtt {}`.
 
 use super::listen::Port;
 use super::tls::TlsOptions;

@@ -1,4 +1,4 @@
-//! `ocsp` and `ocsp_cache` (spec 02 §5.13).
+//! `ocsp` and `ocsp_cache`.
 
 use crate::base::config::lang::{Kind, Value};
 use crate::base::config::load::{Loader, boolean, seconds, string};

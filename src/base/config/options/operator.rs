@@ -1,4 +1,4 @@
-//! Operator mode: operators, trusted keys and account resolvers (spec 02 §5.9).
+//! Operator mode: operators, trusted keys and account resolvers.
 
 use super::{Options, defaults};
 use crate::base::config::claims::undecorate;

@@ -1,4 +1,4 @@
-//! `proxies {}` (spec 02 §5.13).
+//! `proxies {}`.
 
 use crate::base::config::lang::Value;
 use crate::base::config::load::{Loader, string};

@@ -1,4 +1,4 @@
-//! Reading the top level of a configuration (spec 02 §4).
+//! Reading the top level of a configuration.
 
 use super::account::parse::user_names;
 use super::account::{AccountOptions, GLOBAL_ACCOUNT};

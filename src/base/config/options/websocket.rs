@@ -1,4 +1,4 @@
-//! `websocket {}` (spec 02 §5.4).
+//! `websocket {}`.
 
 use super::listen::Port;
 use super::tls::TlsOptions;

@@ -1,6 +1,6 @@
 //! Templates and times in every form that the reference knows.
 
-use super::super::template::AccountFacts;
+use super::super::template::AccountSpec;
 use super::super::user::{Permissions, SubjectLists, TimeRange};
 use super::super::*;
 use jiff::Timestamp;
@@ -26,7 +26,7 @@ fn fill(publish: SubjectLists, subscribe: SubjectLists) -> Result<UserPermission
     let tags = ["acc:acc1", "acc:acc2"].map(str::to_owned);
     let permissions = Permissions { publish, subscribe, ..Permissions::default() };
     let template = UserPermissions { permissions, ..UserPermissions::default() };
-    template::expand(&template, &user, AccountFacts { name: "accname", tags: &tags })
+    template::expand(&template, &user, AccountSpec { name: "accname", tags: &tags })
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_user_whose_name_is_a_wildcard_gets_nothing_by_it() {
         let mut user = UserClaims::new("UKEY");
         user.base.name = name.to_owned();
         user.tags = vec![format!("t:{name}"), "t:x".to_owned()];
-        let account = AccountFacts { name: "", tags: &[] };
+        let account = AccountSpec { name: "", tags: &[] };
         let expand = |publish: SubjectLists| {
             let permissions = Permissions { publish, ..Permissions::default() };
             let template = UserPermissions { permissions, ..UserPermissions::default() };
@@ -115,7 +115,7 @@ fn tags_that_multiply_beyond_a_bound_are_refused() {
         permissions: Permissions { publish, ..Permissions::default() },
         ..UserPermissions::default()
     };
-    let account = AccountFacts { name: "", tags: &[] };
+    let account = AccountSpec { name: "", tags: &[] };
     let error = template::expand(&template, &user, account).unwrap_err();
     assert_eq!(error, "template expansion exceeds limit: 4096");
 }

@@ -4,13 +4,13 @@ use super::{Effect, Failure, IdHash, Outcome, Request, Settings};
 use ahash::RandomState;
 use std::collections::{HashMap, HashSet, VecDeque};
 
-/// The most requests in flight. JetStream drops requests that overflow its own queue.
-pub const MAX_ASKED: usize = 256;
+/// The maximum number of requests in flight. JetStream drops requests that overflow its own queue.
+pub const MAX_REQUESTED: usize = 256;
 
 /// How long the marker of a removed retained message stays. Streams that source the retained messages must copy it
 /// first, or they keep the message for good.
 pub(super) const MARKER_MS: u64 = 1_000;
-/// The most markers that wait for their deletion. Beyond that, the oldest goes early.
+/// The maximum number of markers that wait for their deletion. Beyond that, the oldest goes early.
 pub(super) const MAX_MARKERS: usize = 65_536;
 
 /// What a request is for.
@@ -40,7 +40,7 @@ pub(super) enum Purpose {
     Swept,
 }
 
-struct Asked {
+struct PendingRequest {
     session: Option<IdHash>,
     purpose: Purpose,
     kind: &'static str,
@@ -53,11 +53,11 @@ pub(super) struct SessionContext {
     pub effects: VecDeque<Effect>,
     /// The current time in milliseconds.
     pub now: u64,
-    asked: HashMap<u64, Asked, RandomState>,
+    requested: HashMap<u64, PendingRequest, RandomState>,
     /// The deadline and id of each request in flight, in request order.
     deadlines: VecDeque<(u64, u64)>,
     /// No request is late before this time: the timeout starts again whenever JetStream answers the
-    /// oldest request. On a slow disk, [`MAX_ASKED`] new consumers take longer than one timeout.
+    /// oldest request. On a slow disk, [`MAX_REQUESTED`] new consumers take longer than one timeout.
     patient_until: u64,
     /// Requests that wait for their turn.
     backlog: VecDeque<(u64, Request)>,
@@ -76,7 +76,7 @@ impl SessionContext {
             settings,
             effects: VecDeque::new(),
             now: 0,
-            asked: HashMap::default(),
+            requested: HashMap::default(),
             deadlines: VecDeque::new(),
             patient_until: 0,
             backlog: VecDeque::new(),
@@ -92,7 +92,7 @@ impl SessionContext {
         self.effects.push_back(effect);
     }
 
-    pub fn tell(&mut self, connection: u64, outcome: Outcome) {
+    pub fn notify(&mut self, connection: u64, outcome: Outcome) {
         self.effect(Effect::Tell(connection, outcome));
     }
 
@@ -111,18 +111,18 @@ impl SessionContext {
         (0..22).map(|_| digit()).collect()
     }
 
-    /// Asks JetStream. The answer goes to the session's flow, or to the streams if there is none.
+    /// Asks JetStream. The reply goes to the session's flow, or to the streams if there is none.
     pub fn ask(&mut self, session: Option<IdHash>, purpose: Purpose, request: Request) {
         self.last_id += 1;
         let id = self.last_id;
         let (kind, subject) = (request.kind, request.subject.clone());
-        self.asked.insert(id, Asked { session, purpose, kind, subject });
+        self.requested.insert(id, PendingRequest { session, purpose, kind, subject });
         self.backlog.push_back((id, request));
         self.send_some();
     }
 
     fn send_some(&mut self) {
-        while self.sent < MAX_ASKED
+        while self.sent < MAX_REQUESTED
             && let Some((id, request)) = self.backlog.pop_front()
         {
             self.sent += 1;
@@ -132,7 +132,7 @@ impl SessionContext {
     }
 
     /// Completes a request and returns its session and purpose, or `None` if it is not in flight.
-    pub fn answered(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
+    pub fn replied(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
         if self.deadlines.front().is_some_and(|(_, oldest)| *oldest == id) {
             self.patient_until = self.now + self.settings.timeout_ms;
         }
@@ -140,15 +140,15 @@ impl SessionContext {
     }
 
     fn remove(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
-        let asked = self.asked.remove(&id)?;
+        let requested = self.requested.remove(&id)?;
         self.sent -= 1;
         while let Some((_, first)) = self.deadlines.front()
-            && !self.asked.contains_key(first)
+            && !self.requested.contains_key(first)
         {
             self.deadlines.pop_front();
         }
         self.send_some();
-        Some((asked.session, asked.purpose))
+        Some((requested.session, requested.purpose))
     }
 
     pub fn next_deadline(&self) -> Option<u64> {
@@ -186,7 +186,9 @@ impl SessionContext {
             && at.max(self.patient_until) <= self.now
         {
             self.deadlines.pop_front();
-            let Some(Asked { kind, subject, .. }) = self.asked.get(&id) else { continue };
+            let Some(PendingRequest { kind, subject, .. }) = self.requested.get(&id) else {
+                continue;
+            };
             let seconds = self.settings.timeout_ms as f64 / 1e3;
             let text = format!("timeout after {seconds}s: request type {kind:?} on {subject:?}");
             let (session, purpose) = self.remove(id)?;
@@ -196,8 +198,8 @@ impl SessionContext {
     }
 
     pub fn check_invariants(&self) {
-        assert!(self.sent <= MAX_ASKED);
-        assert_eq!(self.asked.len(), self.sent + self.backlog.len());
-        assert!(self.backlog.is_empty() || self.sent == MAX_ASKED);
+        assert!(self.sent <= MAX_REQUESTED);
+        assert_eq!(self.requested.len(), self.sent + self.backlog.len());
+        assert!(self.backlog.is_empty() || self.sent == MAX_REQUESTED);
     }
 }

@@ -4,10 +4,10 @@
 //! record first and stores it last, on the condition that the stored record is still the one it loaded.
 
 use super::context::{Purpose, SessionContext};
-use super::retaining::Retaining;
+use super::retained::RetainedMessages;
 use super::{
-    Answer, Connect, Consumer, ConsumerConfig, Effect, Failure, Granted, IdHash, Job, Outcome,
-    Restored, Session, Step, Subscribe, Task, Wanted,
+    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, Granted, IdHash, Job, Outcome,
+    RequestedFilter, Restored, Session, Step, Subscribe, Task,
 };
 use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
@@ -63,7 +63,7 @@ pub(super) struct Flow {
     needed: Vec<Needed>,
     granted: Vec<Granted>,
     found: Vec<bool>,
-    retaining: Retaining,
+    retaining: RetainedMessages,
 }
 
 /// The sids and subjects of a filter: it may have a second one for the level above.
@@ -92,17 +92,17 @@ impl Flow {
             needed: Vec::new(),
             granted: Vec::new(),
             found: Vec::new(),
-            retaining: Retaining::default(),
+            retaining: RetainedMessages::default(),
         }
     }
 
-    /// Whether it waits for an answer.
+    /// Whether it waits for a reply.
     pub fn waits(&self) -> bool {
         !self.is_ready
     }
 
     /// Marks the flow as ready for its next step.
-    pub fn go_on(&mut self) {
+    pub fn resume(&mut self) {
         self.is_ready = true;
     }
 
@@ -131,10 +131,10 @@ impl Flow {
     }
 
     /// Handles the response to a request, or its failure.
-    pub fn answered(
+    pub fn replied(
         &mut self,
         purpose: Purpose,
-        answer: Result<Answer, Failure>,
+        response: Result<ApiResponse, Failure>,
         context: &mut SessionContext,
     ) {
         match purpose {
@@ -143,12 +143,12 @@ impl Flow {
             | Purpose::TakeOver
             | Purpose::Swept
             | Purpose::SweptList(_) => return,
-            Purpose::Load => match answer {
-                Ok(answer) => self.loaded(answer),
+            Purpose::Load => match response {
+                Ok(response) => self.loaded(response),
                 Err(failure) if failure.is(code::NO_MESSAGE) => {}
                 Err(failure) => self.fail(format!("loading session record: {failure}")),
             },
-            Purpose::Save => match answer.map(|answer| answer.seq) {
+            Purpose::Save => match response.map(|response| response.seq) {
                 Ok(Some(sequence)) => self.sequence = sequence,
                 Ok(None) => self.fail("invalid pub ack response".to_owned()),
                 Err(failure) => self.fail(failure.to_string()),
@@ -160,20 +160,20 @@ impl Flow {
                     code::DELETE_FAILED,
                     code::STREAM_NOT_FOUND,
                 ];
-                if let Err(failure) = answer
+                if let Err(failure) = response
                     && !gone.into_iter().any(|code| failure.is(code))
                 {
                     self.fail(format!("unable to remove what the session had: {failure}"));
                 }
             }
             Purpose::Create(at) => {
-                if let (Err(failure), Some(needed)) = (answer, self.needed.get_mut(at)) {
+                if let (Err(failure), Some(needed)) = (response, self.needed.get_mut(at)) {
                     needed.refused = Some(failure.to_string());
                 }
             }
-            Purpose::List(filter) => self.retaining.listed(filter, answer),
+            Purpose::List(filter) => self.retaining.listed(filter, response),
             Purpose::Retained(filter) => {
-                if let Some(text) = self.retaining.loaded(filter, answer, context) {
+                if let Some(text) = self.retaining.loaded(filter, response, context) {
                     context.effect(Effect::Log(super::Level::Warn, text));
                 }
             }
@@ -186,8 +186,8 @@ impl Flow {
         self.failure.get_or_insert(text);
     }
 
-    fn loaded(&mut self, answer: Answer) {
-        let Some(message) = answer.message else {
+    fn loaded(&mut self, response: ApiResponse) {
+        let Some(message) = response.message else {
             return self.fail("loading session record: invalid answer".to_owned());
         };
         self.sequence = message.seq;
@@ -200,7 +200,7 @@ impl Flow {
         }
     }
 
-    /// Goes on with the job, all of whose requests are answered.
+    /// Resumes the job, all of whose requests are answered.
     pub fn step(
         &mut self,
         hash: IdHash,
@@ -306,7 +306,7 @@ impl Flow {
                 }
                 _ => format!("{failure} for account {account:?}, session {id:?}"),
             };
-            context.tell(connection, Outcome::Failed(text));
+            context.notify(connection, Outcome::Failed(text));
             return Step::Done;
         }
         match self.stage {
@@ -318,7 +318,7 @@ impl Flow {
                         "stored session does not match client ID for account {account:?}, session \
                          {id:?}"
                     );
-                    context.tell(connection, Outcome::Collision(text));
+                    context.notify(connection, Outcome::Collision(text));
                     return Step::Done;
                 }
                 self.prepare(connect, hash, context);
@@ -339,7 +339,7 @@ impl Flow {
                     context.effect(Effect::Publish(will.messages));
                 }
                 let restored = self.restored(context.settings.consumers);
-                context.tell(connection, Outcome::Connected { present: self.present, restored });
+                context.notify(connection, Outcome::Connected { present: self.present, restored });
                 Step::Done
             }
         }
@@ -459,7 +459,7 @@ impl Flow {
         }
         if let Some(failure) = self.failure.take() {
             let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
-            context.tell(connection, Outcome::Failed(text));
+            context.notify(connection, Outcome::Failed(text));
             return Step::Done;
         }
         match self.stage {
@@ -469,7 +469,7 @@ impl Flow {
                 Step::Goes
             }
             Stage::Prepared => {
-                if self.note_subscriptions(&subscribe.filters, hash, context) {
+                if self.record_subscriptions(&subscribe.filters, hash, context) {
                     self.save(hash, context);
                 } else {
                     self.stage = Stage::Saved;
@@ -488,7 +488,7 @@ impl Flow {
                 });
                 self.retaining.begin(wants.map(|(at, wanted)| (at, wanted.filter.as_str())));
                 let more = !self.retaining.is_done();
-                context.tell(connection, Outcome::Subscribed { granted, more });
+                context.notify(connection, Outcome::Subscribed { granted, more });
                 if !more {
                     return Step::Done;
                 }
@@ -604,9 +604,9 @@ impl Flow {
     }
 
     /// Writes the results of the subscriptions to the record. Returns whether the record changed.
-    fn note_subscriptions(
+    fn record_subscriptions(
         &mut self,
-        filters: &[Wanted],
+        filters: &[RequestedFilter],
         hash: IdHash,
         context: &mut SessionContext,
     ) -> bool {
@@ -677,7 +677,7 @@ impl Flow {
         let is_taken_over = session.jobs.iter().any(|job| matches!(job.work, Task::Connect(_)));
         if session.connection != Some(connection) || is_taken_over {
             // The connection has lost the session or is about to, so stop loading retained messages.
-            self.retaining = Retaining::default();
+            self.retaining = RetainedMessages::default();
             return if self.open == 0 { Step::Done } else { Step::Goes };
         }
         while let Some((purpose, request)) = self.retaining.next_request(self.open) {
@@ -685,7 +685,7 @@ impl Flow {
         }
         match self.retaining.take_batch(self.open) {
             Some((messages, done)) => {
-                context.tell(connection, Outcome::Retained { messages, done });
+                context.notify(connection, Outcome::Retained { messages, done });
                 if done { Step::Done } else { Step::Goes }
             }
             None => Step::Goes,
@@ -704,7 +704,7 @@ impl Flow {
         let connection = self.job.connection;
         if let Some(failure) = self.failure.take() {
             let text = format!("unable to persist session (seq={}): {failure}", self.sequence);
-            context.tell(connection, Outcome::Failed(text));
+            context.notify(connection, Outcome::Failed(text));
             return Step::Done;
         }
         if self.stage == Stage::Loaded
@@ -729,7 +729,7 @@ impl Flow {
         }
         session.sequence = self.sequence;
         self.found.resize(filters.len(), false);
-        context.tell(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
+        context.notify(connection, Outcome::Unsubscribed(std::mem::take(&mut self.found)));
         Step::Done
     }
 

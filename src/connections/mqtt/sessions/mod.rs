@@ -1,31 +1,31 @@
-//! The sessions of one account on this server (spec 09 §15, §16, §19, §20).
+//! The sessions of one account on this server.
 //!
-//! An engine without sockets and threads. Its driver hands in [`Order`]s of connections
-//! ([`Sessions::order`]), answers of JetStream ([`Sessions::answered`]) and the time ([`Sessions::tick`],
+//! An engine without sockets and threads. Its driver dispatches [`Command`]s of connections
+//! ([`Sessions::command`]), answers of JetStream ([`Sessions::replied`]) and the time ([`Sessions::tick`],
 //! at [`Sessions::next_deadline`]), and carries out the [`Effect`]s ([`Sessions::poll_effect`]) after each
 //! call.
 //!
 //! Session state is stored in JetStream; the engine only knows who is connected. An offline session therefore takes
 //! no memory, and every change begins by loading the record. Jobs for one client id run one at a time. At most
-//! [`MAX_ASKED`] requests are in flight and the rest are queued, so that thousands of devices can connect at once.
+//! [`MAX_REQUESTED`] requests are in flight and the rest are queued, so that thousands of devices can connect at once.
 //!
 //! Invariants: a connection gets its session only after the previous connection has left; two jobs never work on
 //! one session at the same time.
 
 mod context;
 mod flow;
-mod older;
-mod retaining;
+mod migration;
+mod retained;
 mod streams;
-mod sweeping;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod timers;
 
-pub use context::MAX_ASKED;
-pub use sweeping::Judge;
+pub use context::MAX_REQUESTED;
+pub use sweep::PublishCheck;
 
-use super::api::{Answer, Failure, Request, code};
+use super::api::{ApiResponse, Failure, Request, code};
 use super::names::IdHash;
 use super::record::{ConsumerSettings, StoredOptions};
 use super::retained::Retained;
@@ -33,10 +33,10 @@ use ahash::RandomState;
 use context::{Purpose, SessionContext};
 use flow::Flow;
 use jetstream::config::ConsumerConfig;
-use jetstream::meter::{Charge, Meter};
+use jetstream::util::meter::{Charge, Meter};
 use std::collections::{HashMap, VecDeque};
 use streams::Streams;
-use sweeping::Sweep;
+use sweep::Sweep;
 use timers::Timers;
 
 /// How long after a takeover a client id counts as flapping, and how long a flapping client waits for its rejection.
@@ -71,7 +71,7 @@ pub struct Settings {
 
 /// What a connection asks for.
 #[derive(Clone, Debug)]
-pub struct Order {
+pub struct Command {
     /// The id of the requesting connection.
     pub connection: u64,
     /// Its session.
@@ -80,7 +80,7 @@ pub struct Order {
     pub work: Work,
 }
 
-/// See [`Order`].
+/// See [`Command`].
 #[derive(Clone, Debug)]
 pub enum Work {
     /// An authenticated client requests its session. Answered by [`Outcome::Connected`] or a refusal.
@@ -112,7 +112,7 @@ pub struct Connect {
 #[derive(Clone, Debug)]
 pub struct Subscribe {
     /// The requested filters.
-    pub filters: Vec<Wanted>,
+    pub filters: Vec<RequestedFilter>,
     /// Whether the record must be updated. It need not be if the session ends with its connection and has no consumers.
     pub recorded: bool,
     /// Unacknowledged messages that the client takes. Its new consumers deliver no more than that.
@@ -121,7 +121,7 @@ pub struct Subscribe {
 
 /// A filter of a SUBSCRIBE, as a subject.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct RequestedFilter {
     /// The filter.
     pub filter: String,
     /// 0, 1 or 2.
@@ -262,7 +262,7 @@ pub enum Effect {
     /// the new one is on another server.
     Expel(u64, Option<String>),
     /// Log that a connection replaces another one.
-    TellReplaced {
+    NotifyReplaced {
         /// The new connection.
         by: u64,
         /// The old one.
@@ -270,7 +270,7 @@ pub enum Effect {
     },
     /// Remove the retained message of a subject.
     Forget(String),
-    /// Delete the removal marker with that sequence from the retained messages. No answer is needed.
+    /// Delete the removal marker with that sequence from the retained messages. No reply is needed.
     DeleteMarker(u64),
     /// Publish a will that is due.
     Publish(Vec<Prepared>),
@@ -341,7 +341,7 @@ pub struct Sessions {
     context: SessionContext,
     streams: Streams,
     /// The remaining steps of the migration from older servers, each with its number of attempts.
-    older: VecDeque<(older::Step, u8)>,
+    older: VecDeque<(migration::Step, u8)>,
     sessions: HashMap<IdHash, Box<Session>, RandomState>,
     /// Client ids whose connection was recently taken over, with the time of the takeover.
     flappers: HashMap<IdHash, u64, RandomState>,
@@ -398,9 +398,9 @@ impl Sessions {
     }
 
     /// Handles an order from a connection.
-    pub fn order(&mut self, order: Order, now: u64) {
+    pub fn command(&mut self, command: Command, now: u64) {
         self.context.now = now;
-        let Order { connection, session: hash, work } = order;
+        let Command { connection, session: hash, work } = command;
         let task = match work {
             Work::Connect(connect) => {
                 if self.is_jailed(hash, now) {
@@ -498,17 +498,17 @@ impl Sessions {
     }
 
     /// Handles JetStream's response to a request.
-    pub fn answered(&mut self, id: u64, json: &[u8], now: u64) {
+    pub fn replied(&mut self, id: u64, json: &[u8], now: u64) {
         self.context.now = now;
-        if let Some((hash, purpose)) = self.context.answered(id) {
-            self.take_answer(hash, purpose, Answer::read(json));
+        if let Some((hash, purpose)) = self.context.replied(id) {
+            self.take_response(hash, purpose, ApiResponse::read(json));
         }
     }
 
     /// Handles JetStream's response to a removal marker that this server has published.
     pub fn marker_stored(&mut self, json: &[u8], now: u64) {
         self.context.now = now;
-        if let Some(sequence) = Answer::read(json).ok().and_then(|answer| answer.seq) {
+        if let Some(sequence) = ApiResponse::read(json).ok().and_then(|response| response.seq) {
             self.context.delete_marker_later(sequence);
         }
     }
@@ -516,33 +516,33 @@ impl Sessions {
     /// Fails a request that had no responders.
     pub fn unheard(&mut self, id: u64, now: u64) {
         self.context.now = now;
-        if let Some((hash, purpose)) = self.context.answered(id) {
+        if let Some((hash, purpose)) = self.context.replied(id) {
             let failure = Failure::Other("no responders available for request".to_owned());
-            self.take_answer(hash, purpose, Err(failure));
+            self.take_response(hash, purpose, Err(failure));
         }
     }
 
-    fn take_answer(
+    fn take_response(
         &mut self,
         hash: Option<IdHash>,
         purpose: Purpose,
-        answer: Result<Answer, Failure>,
+        response: Result<ApiResponse, Failure>,
     ) {
         match hash {
             None if matches!(purpose, Purpose::Stream(..)) => {
-                self.streams_answered(purpose, answer);
+                self.streams_replied(purpose, response);
             }
-            None if purpose == Purpose::TakeOver => self.took_over(answer),
-            None => self.swept(purpose, answer),
+            None if purpose == Purpose::TakeOver => self.took_over(response),
+            None => self.swept(purpose, response),
             Some(hash) => {
-                if answer.as_ref().is_err_and(|failure| failure.is(code::STREAM_NOT_FOUND)) {
+                if response.as_ref().is_err_and(|failure| failure.is(code::STREAM_NOT_FOUND)) {
                     // The stream was deleted: recreate it before the next job.
                     self.streams = Streams::Unknown;
                     self.context.forget_markers();
                 }
                 let session = self.sessions.get_mut(&hash);
                 if let Some(flow) = session.and_then(|session| session.flow.as_mut()) {
-                    flow.answered(purpose, answer, &mut self.context);
+                    flow.replied(purpose, response, &mut self.context);
                 }
                 self.advance(hash);
             }
@@ -552,10 +552,10 @@ impl Sessions {
     /// Another server has stored the record of a session: a client of that id is connected there.
     pub fn noticed(&mut self, hash: IdHash, json: &[u8], now: u64) {
         self.context.now = now;
-        let Ok(answer) = Answer::read(json) else { return };
-        let Some(sequence) = answer.seq else { return };
+        let Ok(response) = ApiResponse::read(json) else { return };
+        let Some(sequence) = response.seq else { return };
         let domain = self.context.settings.session_domain.trim_end_matches('.');
-        if answer.domain.as_deref().unwrap_or_default() != domain {
+        if response.domain.as_deref().unwrap_or_default() != domain {
             return;
         }
         let Some(session) = self.sessions.get_mut(&hash) else { return };
@@ -576,7 +576,7 @@ impl Sessions {
         self.context.now = now;
         while let Some(late) = self.context.next_late() {
             let (hash, purpose, failure) = late;
-            self.take_answer(hash, purpose, Err(failure));
+            self.take_response(hash, purpose, Err(failure));
         }
         while let Some(due) = self.due.pop_due(now) {
             self.come_due(due);
@@ -616,7 +616,7 @@ impl Sessions {
         }
     }
 
-    /// Goes on with the work for a session as far as possible.
+    /// Resumes the work for a session as far as possible.
     fn advance(&mut self, hash: IdHash) {
         if !self.streams_ready() {
             return;
@@ -651,7 +651,7 @@ impl Sessions {
                 Step::Done => {}
                 Step::Evict(old, by) => {
                     self.flappers.insert(hash, self.context.now);
-                    self.context.effect(Effect::TellReplaced { by, old });
+                    self.context.effect(Effect::NotifyReplaced { by, old });
                     self.context.effect(Effect::Expel(old, None));
                     session.flow = Some(flow);
                     self.due.set(Due::Eviction(hash, old), self.context.now + EVICTION_MS);
@@ -720,7 +720,7 @@ impl Session {
         self.evicting = None;
         self.connection = None;
         if let Some(flow) = &mut self.flow {
-            flow.go_on();
+            flow.resume();
         }
     }
 }

@@ -1,9 +1,8 @@
-//! The streams that an account's sessions need. They are looked up for the first client, and created if missing
-//! (spec 09 §19).
+//! The streams that an account's sessions need. They are looked up for the first client, and created if missing.
 
 use super::context::Purpose;
-use super::older::steps_for_retained;
-use super::{Answer, Effect, Failure, IdHash, Level, Outcome, Sessions, Task};
+use super::migration::steps_for_retained;
+use super::{ApiResponse, Effect, Failure, IdHash, Level, Outcome, Sessions, Task};
 use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED};
 use jetstream::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamConfig};
@@ -12,8 +11,8 @@ use jetstream::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamConfi
 pub(super) enum Streams {
     /// Not looked up yet.
     Unknown,
-    /// This many answers are awaited; the first failure, if there was one.
-    Asked(usize, Option<String>),
+    /// This many replies are awaited; the first failure, if there was one.
+    Requested(usize, Option<String>),
     /// The streams exist, and the data of older servers is being migrated to them.
     TakesOver,
     /// The streams exist.
@@ -75,7 +74,7 @@ impl Sessions {
     pub(super) fn streams_ready(&mut self) -> bool {
         match self.streams {
             Streams::Ready => true,
-            Streams::Asked(..) | Streams::TakesOver => false,
+            Streams::Requested(..) | Streams::TakesOver => false,
             Streams::Unknown => {
                 let settings = &self.context.settings;
                 let domain = settings.domain.as_ref();
@@ -86,7 +85,7 @@ impl Sessions {
                     domain.map_or(String::new(), |domain| format!(" in domain {domain:?}"))
                 );
                 self.context.effect(Effect::Log(Level::Notice, text));
-                self.streams = Streams::Asked(ALL.len(), None);
+                self.streams = Streams::Requested(ALL.len(), None);
                 for (at, (name, _)) in ALL.iter().enumerate() {
                     self.context.ask(None, Purpose::Stream(at, false), api::stream_info(name));
                 }
@@ -95,14 +94,18 @@ impl Sessions {
         }
     }
 
-    pub(super) fn streams_answered(&mut self, purpose: Purpose, answer: Result<Answer, Failure>) {
+    pub(super) fn streams_replied(
+        &mut self,
+        purpose: Purpose,
+        response: Result<ApiResponse, Failure>,
+    ) {
         let Purpose::Stream(at, creates) = purpose else { return };
         let Some((name, text)) = ALL.get(at) else { return };
         let account = self.context.settings.account.clone();
-        let failed = match answer {
-            Ok(answer) if !creates => {
-                self.compare(name, text, &answer);
-                if let (RETAINED, Some(config)) = (*name, &answer.config) {
+        let failed = match response {
+            Ok(response) if !creates => {
+                self.compare(name, text, &response);
+                if let (RETAINED, Some(config)) = (*name, &response.config) {
                     self.older.extend(steps_for_retained(config).into_iter().map(|s| (s, 0)));
                 }
                 None
@@ -126,7 +129,7 @@ impl Sessions {
                 Some(format!("lookup {text} stream for account {account:?}: {failure}"))
             }
         };
-        let Streams::Asked(open, failure) = &mut self.streams else { return };
+        let Streams::Requested(open, failure) = &mut self.streams else { return };
         *open -= 1;
         if failure.is_none() {
             *failure = failed;
@@ -145,7 +148,7 @@ impl Sessions {
                         if let Task::Connect(_) | Task::Subscribe(_) | Task::Unsubscribe(_) =
                             job.work
                         {
-                            self.context.tell(job.connection, Outcome::Failed(text.clone()));
+                            self.context.notify(job.connection, Outcome::Failed(text.clone()));
                         }
                     }
                     session.evicting = None;
@@ -165,9 +168,9 @@ impl Sessions {
     }
 
     /// Warns if an existing stream has a different number of replicas than configured.
-    fn compare(&mut self, name: &str, text: &str, answer: &Answer) {
+    fn compare(&mut self, name: &str, text: &str, response: &ApiResponse) {
         let settings = &self.context.settings;
-        let (current, wanted) = (answer.replicas(), settings.replicas);
+        let (current, wanted) = (response.replicas(), settings.replicas);
         if settings.replicas_configured && current != wanted {
             let text = format!(
                 "MQTT {text} stream replicas mismatch: current is {current} but configuration is \

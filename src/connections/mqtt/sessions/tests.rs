@@ -15,7 +15,7 @@ struct Streams {
     sequence: u64,
     consumers: BTreeMap<String, Value>,
     /// Requests so far: their subjects.
-    asked: Vec<String>,
+    requested: Vec<String>,
     /// Subjects of requests that are refused begin so.
     refuses: Option<&'static str>,
     /// Retained messages that an older server has stored under one subject.
@@ -51,9 +51,9 @@ impl Streams {
         json!({"stream": "s", "seq": self.sequence})
     }
 
-    fn answer(&mut self, request: &Request) -> Vec<u8> {
+    fn respond(&mut self, request: &Request) -> Vec<u8> {
         let subject = request.subject.as_str();
-        self.asked.push(subject.to_owned());
+        self.requested.push(subject.to_owned());
         if self.refuses.is_some_and(|start| subject.starts_with(start)) {
             return refusal(10099).to_string().into();
         }
@@ -62,7 +62,7 @@ impl Streams {
         }
         let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
         let words: Vec<&str> = subject.split('.').collect();
-        let answer = match words[..] {
+        let response = match words[..] {
             ["STREAM", "INFO", name] => match self.messages.get(name) {
                 None => refusal(10059),
                 Some(messages) => {
@@ -138,7 +138,7 @@ impl Streams {
             },
             _ => panic!("{subject}"),
         };
-        answer.to_string().into()
+        response.to_string().into()
     }
 
     fn record(&self, client_id: &str) -> Option<Value> {
@@ -199,20 +199,20 @@ impl World {
         while let Some(effect) = self.sessions.poll_effect() {
             match effect {
                 Effect::Ask(id, request) => {
-                    let answer = self.streams.answer(&request);
-                    self.sessions.answered(id, &answer, self.now);
+                    let response = self.streams.respond(&request);
+                    self.sessions.replied(id, &response, self.now);
                 }
                 Effect::Tell(connection, outcome) => {
                     if let Outcome::Retained { done: false, .. } = outcome {
                         let session = IdHash::of("sub");
                         let work = Work::TookRetained;
-                        let order = Order { connection, session, work };
-                        self.sessions.order(order, self.now);
+                        let command = Command { connection, session, work };
+                        self.sessions.command(command, self.now);
                     }
                     self.told.push((connection, outcome));
                 }
                 Effect::Expel(connection, _) => self.expelled.push(connection),
-                Effect::TellReplaced { .. } => {}
+                Effect::NotifyReplaced { .. } => {}
                 Effect::Forget(subject) => self.forgotten.push(subject),
                 Effect::DeleteMarker(sequence) => self.deleted_markers.push(sequence),
                 Effect::Publish(messages) => self.published.extend(messages),
@@ -222,9 +222,9 @@ impl World {
         }
     }
 
-    fn order(&mut self, connection: u64, client_id: &str, work: Work) {
-        let order = Order { connection, session: IdHash::of(client_id), work };
-        self.sessions.order(order, self.now);
+    fn command(&mut self, connection: u64, client_id: &str, work: Work) {
+        let command = Command { connection, session: IdHash::of(client_id), work };
+        self.sessions.command(command, self.now);
         self.run();
     }
 
@@ -237,15 +237,15 @@ impl World {
     fn connect(&mut self, connection: u64, client_id: &str, clean: bool) {
         let connect =
             Connect { client_id: client_id.into(), start_clean: clean, ends: clean, expiry: None };
-        self.order(connection, client_id, Work::Connect(connect));
+        self.command(connection, client_id, Work::Connect(connect));
     }
 
     fn leave(&mut self, connection: u64, client_id: &str, leave: Leave) {
-        self.order(connection, client_id, Work::Leave(leave));
+        self.command(connection, client_id, Work::Leave(leave));
     }
 
     fn subscribe(&mut self, connection: u64, client_id: &str, filters: &[(&str, u8)]) {
-        let filters = filters.iter().map(|(filter, qos)| Wanted {
+        let filters = filters.iter().map(|(filter, qos)| RequestedFilter {
             filter: (*filter).to_owned(),
             qos: *qos,
             options: StoredOptions::default(),
@@ -254,7 +254,7 @@ impl World {
         });
         let subscribe =
             Subscribe { filters: filters.collect(), recorded: true, receive_maximum: u16::MAX };
-        self.order(connection, client_id, Work::Subscribe(subscribe));
+        self.command(connection, client_id, Work::Subscribe(subscribe));
     }
 
     /// What was told since the last call.
@@ -446,7 +446,7 @@ fn subscriptions_are_refused_one_by_one() {
     };
     assert_eq!(refused(world.granted()), [false, false, true, false]);
     let unsubscribe = Work::Unsubscribe(vec!["bar.>".to_owned(), "none".to_owned()]);
-    world.order(1, "sub", unsubscribe);
+    world.command(1, "sub", unsubscribe);
     assert!(matches!(world.last(), Outcome::Unsubscribed(found) if found == [true, false]));
     world.subscribe(1, "sub", &[("baz", 1)]);
     assert_eq!(refused(world.granted()), [false]);
@@ -483,24 +483,24 @@ fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
     let mut world = World::new();
     world.connect(0, "first", false);
     world.present();
-    let clients = 3 * MAX_ASKED as u64;
-    let mut asked = Vec::new();
+    let clients = 3 * MAX_REQUESTED as u64;
+    let mut requested = Vec::new();
     for connection in 1..=clients {
         let client_id = format!("client-{connection}");
         let session = IdHash::of(&client_id);
         let connect =
             Connect { client_id: client_id.into(), start_clean: false, ends: false, expiry: None };
         let work = Work::Connect(connect);
-        world.sessions.order(Order { connection, session, work }, world.now);
+        world.sessions.command(Command { connection, session, work }, world.now);
         while let Some(effect) = world.sessions.poll_effect() {
-            asked.push(effect);
+            requested.push(effect);
         }
     }
-    assert_eq!(asked.len(), MAX_ASKED);
-    for effect in asked {
+    assert_eq!(requested.len(), MAX_REQUESTED);
+    for effect in requested {
         let Effect::Ask(id, request) = effect else { panic!() };
-        let answer = world.streams.answer(&request);
-        world.sessions.answered(id, &answer, world.now);
+        let response = world.streams.respond(&request);
+        world.sessions.replied(id, &response, world.now);
     }
     world.run();
     assert_eq!(world.told().len() as u64, clients);
@@ -508,8 +508,8 @@ fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
     let session = IdHash::of("late");
     let connect =
         Connect { client_id: "late".into(), start_clean: false, ends: false, expiry: None };
-    let order = Order { connection: 9_999, session, work: Work::Connect(connect) };
-    world.sessions.order(order, world.now);
+    let command = Command { connection: 9_999, session, work: Work::Connect(connect) };
+    world.sessions.command(command, world.now);
     assert!(matches!(world.sessions.poll_effect(), Some(Effect::Ask(..))));
     assert_eq!(world.sessions.next_deadline(), Some(world.now + 5_000));
     world.pass(5_000);
@@ -524,7 +524,7 @@ fn requests_do_not_time_out_while_earlier_ones_are_answered() {
     let mut world = World::new();
     world.connect(0, "first", false);
     world.present();
-    let mut asked = std::collections::VecDeque::new();
+    let mut requested = std::collections::VecDeque::new();
     for connection in 1..=10 {
         let client_id = format!("client-{connection}");
         let session = IdHash::of(&client_id);
@@ -532,22 +532,22 @@ fn requests_do_not_time_out_while_earlier_ones_are_answered() {
             Connect { client_id: client_id.into(), start_clean: false, ends: false, expiry: None };
         world
             .sessions
-            .order(Order { connection, session, work: Work::Connect(connect) }, world.now);
+            .command(Command { connection, session, work: Work::Connect(connect) }, world.now);
     }
     let mut connected = 0;
     loop {
         while let Some(effect) = world.sessions.poll_effect() {
             match effect {
-                Effect::Ask(id, request) => asked.push_back((id, request)),
+                Effect::Ask(id, request) => requested.push_back((id, request)),
                 Effect::Tell(_, Outcome::Connected { .. }) => connected += 1,
                 other => panic!("{other:?}"),
             }
         }
-        let Some((id, request)) = asked.pop_front() else { break };
+        let Some((id, request)) = requested.pop_front() else { break };
         world.now += 2_000;
         world.sessions.tick(world.now);
-        let answer = world.streams.answer(&request);
-        world.sessions.answered(id, &answer, world.now);
+        let response = world.streams.respond(&request);
+        world.sessions.replied(id, &response, world.now);
     }
     assert_eq!(connected, 10);
 }
@@ -600,12 +600,12 @@ fn sessions_expire_and_wills_wait() {
         let will = Some(DelayedWill { after_ms: 5_000, messages: vec![will] });
         Leave { expiry: Some(10), will, ..Leave::default() }
     };
-    world.order(1, "v5", connect(false));
+    world.command(1, "v5", connect(false));
     world.present();
     world.subscribe(1, "v5", &[("foo", 1)]);
     world.leave(1, "v5", leave());
     world.pass(4_000);
-    world.order(2, "v5", connect(false));
+    world.command(2, "v5", connect(false));
     assert!(world.present().0);
     world.pass(60_000);
     assert!(world.published.is_empty(), "it came back in time");
@@ -616,10 +616,10 @@ fn sessions_expire_and_wills_wait() {
     assert!(world.streams.record("v5").is_none() && world.streams.consumers.is_empty());
     assert!(world.sessions.sessions.is_empty());
     // A clean start ends the session, and its will is due.
-    world.order(3, "v5", connect(false));
+    world.command(3, "v5", connect(false));
     assert!(!world.present().0);
     world.leave(3, "v5", leave());
-    world.order(4, "v5", connect(true));
+    world.command(4, "v5", connect(true));
     assert!(!world.present().0);
     assert_eq!(world.published.len(), 2);
 }
@@ -678,7 +678,7 @@ fn a_will_is_due_after_its_own_delay_or_when_the_session_expires() {
     let mut leave_after = |connection, after_ms, wait_ms| {
         let connect =
             Connect { client_id: "v5".into(), start_clean: false, ends: false, expiry: Some(10) };
-        world.order(connection, "v5", Work::Connect(connect));
+        world.command(connection, "v5", Work::Connect(connect));
         let will = Prepared { subject: "will".into(), header: Vec::new(), payload: Vec::new() };
         let will = Some(DelayedWill { after_ms, messages: vec![will] });
         world.leave(connection, "v5", Leave { expiry: Some(10), will, ..Leave::default() });
@@ -709,7 +709,7 @@ fn a_client_that_comes_back_leaves_neither_timers_nor_a_charge() {
     let expiry = Some(1_000_000);
     for connection in 1..4 {
         let connect = Connect { client_id: "v5".into(), start_clean: false, ends: false, expiry };
-        world.order(connection, "v5", Work::Connect(connect));
+        world.command(connection, "v5", Work::Connect(connect));
         assert_eq!((world.sessions.due.next_deadline(), world.sessions.wills.total()), (None, 0));
         let will = Some(DelayedWill { after_ms: 1_000_000, messages: Vec::new() });
         world.leave(connection, "v5", Leave { expiry, will, ..Leave::default() });

@@ -145,7 +145,7 @@ fn mistakes_are_told_of_behind_what_came_before() {
         assert!(data.starts_with(b"PING\r\n"), "{text}");
         assert_eq!(end, Err(text.to_owned()));
         let mut last = Staged::new();
-        frames.close(&Farewell { code: 1001, reason: "Read Error" }, &mut last);
+        frames.close(&CloseReason { code: 1001, reason: "Read Error" }, &mut last);
         let payload = [code.to_be_bytes().as_slice(), text.as_bytes()].concat();
         assert_eq!(last[0].bytes()[2..], payload);
     }
@@ -168,7 +168,7 @@ fn goodbyes_are_answered_once_and_nothing_follows() {
     stream.extend(from_client(FINAL | BINARY, b"too late"));
     assert_eq!(received(&mut frames, &stream, stream.len(), 100), (b"PONG\r\n".to_vec(), Ok(true)));
     let mut last = Staged::new();
-    frames.close(&Farewell { code: 1000, reason: "Client Closed" }, &mut last);
+    frames.close(&CloseReason { code: 1000, reason: "Client Closed" }, &mut last);
     assert_eq!(last[0].bytes(), b"\x88\x05\x03\xe8bye");
     assert_eq!(sent(&mut frames, &[Chunk::Owned(b"MSG".to_vec())]), b"");
 }

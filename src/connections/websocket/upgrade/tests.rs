@@ -28,7 +28,7 @@ fn rules(change: impl FnOnce(&mut Options)) -> Rules {
 }
 
 fn accepted(rules: &Rules, changes: &[(&str, &str)]) -> Upgrade {
-    rules.judge(&request("GET /", changes)).expect("a valid request")
+    rules.validate(&request("GET /", changes)).expect("a valid request")
 }
 
 #[test]
@@ -74,17 +74,17 @@ fn invalid_requests_are_refused_with_the_reason() {
         ),
     ];
     for (line, changes, status, reason) in table {
-        let refusal = rules.judge(&request(line, changes)).expect_err(reason);
+        let refusal = rules.validate(&request(line, changes)).expect_err(reason);
         assert_eq!((refusal.status, refusal.reason.as_str()), (status, reason));
         let response = String::from_utf8(refusal.response()).unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{response}");
         assert!(response.contains("\r\nSec-Websocket-Version: 13\r\n"), "{response}");
     }
     for malformed in ["GET\r\n\r\n", "GET / HTTP/1.1\r\n no\r\n\r\n", "\x16\x03\r\n\r\n"] {
-        assert_eq!(rules.judge(malformed.as_bytes()).unwrap_err().status, bad);
+        assert_eq!(rules.validate(malformed.as_bytes()).unwrap_err().status, bad);
     }
     let many: Vec<(&str, &str)> = vec![("X", "y"); MAX_HEADERS];
-    assert_eq!(rules.judge(&request("GET /", &many)).unwrap_err(), Refusal::too_large());
+    assert_eq!(rules.validate(&request("GET /", &many)).unwrap_err(), Refusal::too_large());
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn browsers_are_known_by_their_name() {
 #[test]
 fn the_path_tells_the_protocol() {
     let rules = rules(|o| o.mqtt.port = Port::from(1883));
-    let of = |line: &str| rules.judge(&request(line, &[])).unwrap();
+    let of = |line: &str| rules.validate(&request(line, &[])).unwrap();
     for path in ["GET /", "GET /leafnode/x", "GET /any?to=/mqtt"] {
         assert_eq!(of(path).protocol, Protocol::Nats, "{path}");
     }

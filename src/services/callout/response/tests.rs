@@ -48,16 +48,16 @@ impl Case {
         }
     }
 
-    fn judge_as(
+    fn validate_as(
         &self,
         response: &AuthorizationResponse,
         authority: Authority<'_>,
     ) -> Result<String, String> {
         let body = response.encode(&self.service, NOW).unwrap();
-        self.judge_bytes(body.as_bytes(), None, authority)
+        self.validate_bytes(body.as_bytes(), None, authority)
     }
 
-    fn judge_bytes(
+    fn validate_bytes(
         &self,
         body: &[u8],
         open: Option<Open<'_>>,
@@ -72,18 +72,18 @@ impl Case {
             arrival: ARRIVAL,
             now: Timestamp::from_second(NOW).unwrap(),
         };
-        judge(body, open, &expected).map(|j| j.placement).map_err(|r| r.text)
+        validate(body, open, &expected).map(|j| j.placement).map_err(|r| r.text)
     }
 
-    fn judge(&self, response: &AuthorizationResponse) -> Result<String, String> {
-        self.judge_as(response, Authority::Issuer(&self.service.public_key()))
+    fn validate(&self, response: &AuthorizationResponse) -> Result<String, String> {
+        self.validate_as(response, Authority::Issuer(&self.service.public_key()))
     }
 }
 
 #[test]
 fn a_good_answer_names_the_account() {
     let case = Case::new();
-    assert_eq!(case.judge(&case.response(&case.user())), Ok("APP".to_owned()));
+    assert_eq!(case.validate(&case.response(&case.user())), Ok("APP".to_owned()));
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn answers_that_do_not_fit_are_refused_with_the_reason() {
         if user != case.user() {
             response.jwt = user.encode(&case.service, NOW).unwrap();
         }
-        assert_eq!(case.judge(&response), Err(text.to_owned()));
+        assert_eq!(case.validate(&response), Err(text.to_owned()));
     };
     refused(
         &|r, _| r.base.subject.clone_from(&other),
@@ -160,12 +160,12 @@ fn answers_that_do_not_fit_are_refused_with_the_reason() {
         "Error non operator mode account \"AUTH\": attempted to use issuer_account",
     );
     assert_eq!(
-        case.judge_bytes(b"", None, Authority::Issuer("A")),
+        case.validate_bytes(b"", None, Authority::Issuer("A")),
         Err("Auth callout violation: \"no reason supplied\" on account \"AUTH\"".to_owned())
     );
     let response = case.response(&case.user());
     assert_eq!(
-        case.judge_as(&response, Authority::Issuer("AX")),
+        case.validate_as(&response, Authority::Issuer("AX")),
         Err(format!(
             "Wrong issuer for auth callout response on account \"AUTH\", expected \"AX\" got \
              \"{}\"",
@@ -183,14 +183,14 @@ fn a_sealed_answer_is_opened() {
         assert_eq!(sealed, b"sealed");
         Ok(body.clone().into_bytes())
     };
-    let judged = case.judge_bytes(b"sealed", Some(good), Authority::Issuer(&issuer));
-    assert_eq!(judged, Ok("APP".to_owned()));
+    let validated = case.validate_bytes(b"sealed", Some(good), Authority::Issuer(&issuer));
+    assert_eq!(validated, Ok("APP".to_owned()));
     // One that is not sealed is taken as it is.
     let never: Open<'_> = &|_| Err("no".to_owned());
-    let judged = case.judge_bytes(body.as_bytes(), Some(never), Authority::Issuer(&issuer));
-    assert_eq!(judged, Ok("APP".to_owned()));
+    let validated = case.validate_bytes(body.as_bytes(), Some(never), Authority::Issuer(&issuer));
+    assert_eq!(validated, Ok("APP".to_owned()));
     assert_eq!(
-        case.judge_bytes(b"sealed", Some(never), Authority::Issuer(&issuer)),
+        case.validate_bytes(b"sealed", Some(never), Authority::Issuer(&issuer)),
         Err("Error decrypting auth callout response on account \"AUTH\": no".to_owned())
     );
 }
@@ -201,17 +201,17 @@ fn with_claims_the_account_or_a_key_of_it_answers() {
     let me = case.service.public_key();
     let mut trust = Trust::default();
     let response = case.response(&case.user());
-    let refused = case.judge_as(&response, Authority::Account(&trust, &[]));
+    let refused = case.validate_as(&response, Authority::Account(&trust, &[]));
     assert_eq!(refused, Err("Auth callout signing key is unknown".to_owned()));
     trust.signing_keys.insert(me.clone(), None);
     let text = format!(
         "Account \"{me}\" not permitted as valid account option for auth callout for account \
          \"AUTH\""
     );
-    assert_eq!(case.judge_as(&response, Authority::Account(&trust, &[])), Err(text));
+    assert_eq!(case.validate_as(&response, Authority::Account(&trust, &[])), Err(text));
     for allowed in ["*".to_owned(), me.clone()] {
-        let judged = case.judge_as(&response, Authority::Account(&trust, &[allowed]));
-        assert_eq!(judged, Ok(me.clone()));
+        let validated = case.validate_as(&response, Authority::Account(&trust, &[allowed]));
+        assert_eq!(validated, Ok(me.clone()));
     }
 }
 

@@ -5,16 +5,16 @@
 use super::families::{Families, Labels, labelled};
 use super::{Figures, MAX_ACCOUNTS, NANOS_PER_SECOND, fields};
 use crate::services::monitor::jetstream::running;
-use crate::services::monitor::jsz::{Asked, JszOptions, account_details, jsz};
+use crate::services::monitor::jsz::{JszOptions, RequestedDetails, account_details, jsz};
 use crate::services::server::ServerServices;
 use serde_json::Value;
 use std::time::SystemTime;
 
 /// The first part of names, unless another is asked for.
 pub(super) const PREFIX: &str = "jetstream";
-/// The most streams shown, ordered by account and name.
+/// The maximum number of streams shown, ordered by account and name.
 pub(super) const MAX_STREAMS: usize = 1000;
-/// The most consumers shown, if they are requested.
+/// The maximum number of consumers shown, if they are requested.
 pub(super) const MAX_CONSUMERS: usize = 10_000;
 
 /// What the exporter calls the figures of an account, and where they stand in its details.
@@ -127,17 +127,17 @@ pub(super) fn all(
     if let Some(meta) = &meta {
         super::raft::all(families, &handle, meta, name, consumers);
     }
-    let asked = Asked {
+    let requested = RequestedDetails {
         accounts: true,
         streams: true,
         consumers,
         config: true,
         raft: true,
         limit: i64::try_from(MAX_ACCOUNTS).unwrap_or(i64::MAX),
-        ..Asked::default()
+        ..RequestedDetails::default()
     };
     let mut left = MAX_CONSUMERS;
-    for account in account_details(server, &handle, &asked.into(), MAX_STREAMS) {
+    for account in account_details(server, &handle, &requested.into(), MAX_STREAMS) {
         let account = Value::Object(fields(&account));
         let (id, tag) = (text(&account, "/id"), text(&account, "/name"));
         let own = [("account", tag), ("account_id", id), ("account_name", tag)];

@@ -7,7 +7,7 @@ use crate::services::jetstream::Handle;
 use crate::services::monitor::raftz::state_name;
 use cluster::meta::convergence::Asset;
 use cluster::raft::State;
-use cluster::server::{GroupReport, MetaReport, RepairCounts};
+use cluster::shard::{GroupReport, MetaReport, RepairCounts};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -43,7 +43,7 @@ pub(super) fn all(
     // One shard after the other, so that every scrape shows the same groups.
     for shard in 0..handle.shard_count() {
         let budgets = budgets.clone();
-        let answer = handle.ask_shard(shard, move |member, now, _| {
+        let response = handle.call_shard(shard, move |member, now, _| {
             let is_wanted = |asset: &Asset, _: &str| {
                 let left = &budgets[usize::from(asset.consumer.is_some())];
                 left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
@@ -55,7 +55,7 @@ pub(super) fn all(
                 member.repair_counts()?,
             ))
         });
-        let Some(Some((own_groups, own_degraded, own_repairs))) = answer else { return };
+        let Some(Some((own_groups, own_degraded, own_repairs))) = response else { return };
         groups.extend(own_groups);
         degraded.extend(own_degraded);
         repairs = repairs.with_shard(own_repairs);

@@ -6,27 +6,27 @@
 //! load has all its claims, they are applied, exporters first.
 
 use super::requests;
-use super::{AccountLoader, BOOTSTRAP_INTERVAL, Done, Order, SLOW_FETCH, unix_now};
+use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, Done, SLOW_FETCH, unix_now};
 use crate::base::jwt::AccountClaims;
 use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
-use crate::core::auth::token_user::SAME_CLAIMS;
+use crate::core::auth::jwt_user::SAME_CLAIMS;
 use crate::core::internal::{Interest, Outgoing, Received};
 use crate::services::operator::claims::{exporters, verify};
 use crate::services::operator::resolver::FetchError;
 use crate::services::operator::updates::Outcome;
-use jetstream::server::AccountFacts;
+use jetstream::shard::AccountSpec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// What to do when a load has finished.
-pub(super) enum Then {
+pub(super) enum OnLoaded {
     /// Report whether the account was loaded.
     Tell(Done),
     /// Report whether an expired account was renewed.
-    TellRenewed(Done),
+    NotifyRenewed(Done),
     /// Answer a request on this reply subject.
     Answer(Vec<u8>, Outcome),
     /// Finish an attempt to fetch the system account at startup.
@@ -44,7 +44,7 @@ struct Load {
     wanted: BTreeSet<String>,
     /// Accounts whose lookup failed.
     failed: BTreeSet<String>,
-    then: Vec<Then>,
+    then: Vec<OnLoaded>,
 }
 
 /// An account that is being looked up.
@@ -53,10 +53,10 @@ struct LookUp {
     /// The loads that want it.
     loads: Vec<u64>,
     /// The pending request to other servers, if any.
-    asked: Option<Asked>,
+    requested: Option<PendingLookup>,
 }
 
-struct Asked {
+struct PendingLookup {
     reply: Vec<u8>,
     interest: Interest,
     deadline: Instant,
@@ -75,7 +75,7 @@ pub(super) struct Loading {
     /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
-    settling: BTreeMap<u64, (Vec<Then>, Result<(), String>)>,
+    settling: BTreeMap<u64, (Vec<OnLoaded>, Result<(), String>)>,
     /// New accounts of those loads, by name.
     pub(super) opening: BTreeMap<String, Opening>,
     last: u64,
@@ -92,7 +92,10 @@ pub(super) struct Opening {
 impl Loading {
     /// The earliest deadline of a request to other servers.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.look_ups.values().filter_map(|l| l.asked.as_ref().map(|asked| asked.deadline)).min()
+        self.look_ups
+            .values()
+            .filter_map(|l| l.requested.as_ref().map(|requested| requested.deadline))
+            .min()
     }
 
     fn next_number(&mut self) -> u64 {
@@ -103,7 +106,7 @@ impl Loading {
 
 impl AccountLoader {
     /// Starts loading an account, or joins a load in progress.
-    pub(super) fn load(&mut self, name: &str, then: Then) {
+    pub(super) fn load(&mut self, name: &str, then: OnLoaded) {
         let same = |load: &&mut Load| load.update.is_none() && load.name == name;
         if let Some(load) = self.loading.loads.values_mut().find(same) {
             return load.then.push(then);
@@ -119,11 +122,16 @@ impl AccountLoader {
         };
         self.loading.loads.insert(number, load);
         self.want(number, name);
-        self.tell_loads();
+        self.report_loads();
     }
 
     /// Loads the exporters of verified claims, then applies the claims.
-    pub(super) fn load_claims(&mut self, claims: AccountClaims, token: String, then: Option<Then>) {
+    pub(super) fn load_claims(
+        &mut self,
+        claims: AccountClaims,
+        token: String,
+        then: Option<OnLoaded>,
+    ) {
         let number = self.loading.next_number();
         let name = claims.base.subject.clone();
         self.loading.updates.insert(name.clone(), number);
@@ -138,7 +146,7 @@ impl AccountLoader {
         self.loading.loads.insert(number, load);
         self.give(number, claims, token);
         self.finish_if_complete(number);
-        self.tell_loads();
+        self.report_loads();
     }
 
     /// Adds an account to a load, and starts its lookup unless one is running.
@@ -148,7 +156,7 @@ impl AccountLoader {
         if let Some(look_up) = self.loading.look_ups.get_mut(name) {
             return look_up.loads.push(number);
         }
-        let look_up = LookUp { begun: Instant::now(), loads: vec![number], asked: None };
+        let look_up = LookUp { begun: Instant::now(), loads: vec![number], requested: None };
         self.loading.look_ups.insert(name.to_owned(), look_up);
         if !nkey::is_public(KeyType::Account, name) {
             let refused = Err("will only fetch valid account keys".to_owned());
@@ -164,7 +172,7 @@ impl AccountLoader {
                 Ok(token) => self.looked_up(name, Ok(token)),
                 Err(FetchError::Other(error)) => self.looked_up(name, Err(error)),
                 Err(FetchError::NotHere) => {
-                    if let Err(error) = self.ask_others(name) {
+                    if let Err(error) = self.query_others(name) {
                         self.looked_up(name, Err(error));
                     }
                 }
@@ -173,14 +181,14 @@ impl AccountLoader {
     }
 
     /// Asks the other servers for the claims of an account.
-    fn ask_others(&mut self, name: &str) -> Result<(), String> {
+    fn query_others(&mut self, name: &str) -> Result<(), String> {
         let Some(system) = self.system.clone() else {
             return Err("eventing shut down".to_owned());
         };
         let reply = self.inbox_subject().into_bytes();
         let subject = format!("$SYS.REQ.ACCOUNT.{name}.CLAIMS.LOOKUP");
         let interest =
-            system.subscribe(&reply, None, requests::LOOKUP_ANSWER).map_err(|e| e.to_string())?;
+            system.subscribe(&reply, None, requests::LOOKUP_REPLY).map_err(|e| e.to_string())?;
         let request =
             Outgoing { subject: subject.as_bytes(), reply: &reply, ..Outgoing::default() };
         if !self.context.publisher.publish(&system, &request) {
@@ -189,20 +197,20 @@ impl AccountLoader {
         }
         if let Some(look_up) = self.loading.look_ups.get_mut(name) {
             let deadline = Instant::now() + self.resolver.timeout();
-            look_up.asked = Some(Asked { reply, interest, deadline });
+            look_up.requested = Some(PendingLookup { reply, interest, deadline });
         }
         Ok(())
     }
 
     /// Handles another server's response to a lookup. An empty one is ignored, since other servers may have the claims.
-    pub(super) fn lookup_answer(&mut self, message: &Received<'_>) {
+    pub(super) fn lookup_response(&mut self, message: &Received<'_>) {
         if message.body.is_empty() {
             return;
         }
-        let asked = |look_up: &LookUp| {
-            look_up.asked.as_ref().is_some_and(|asked| asked.reply == message.subject)
+        let requested = |look_up: &LookUp| {
+            look_up.requested.as_ref().is_some_and(|requested| requested.reply == message.subject)
         };
-        let found = self.loading.look_ups.iter().find(|(_, look_up)| asked(look_up));
+        let found = self.loading.look_ups.iter().find(|(_, look_up)| requested(look_up));
         let Some(name) = found.map(|(name, _)| name.clone()) else { return };
         let token = String::from_utf8(message.body.to_vec());
         let token = token.map_err(|_| "account jwt not found".to_owned());
@@ -211,24 +219,25 @@ impl AccountLoader {
             Ok(token)
         });
         self.looked_up(&name, stored);
-        self.tell_loads();
+        self.report_loads();
     }
 
     /// Handles the URL resolver's result or timeout.
     pub(super) fn fetched(&mut self, name: &str, fetched: Result<String, String>) {
         self.looked_up(name, fetched);
-        self.tell_loads();
+        self.report_loads();
     }
 
     /// Fails the lookups whose requests to other servers have timed out.
     pub(super) fn give_up_late(&mut self, now: Instant) {
-        let is_late = |l: &LookUp| l.asked.as_ref().is_some_and(|asked| asked.deadline <= now);
+        let is_late =
+            |l: &LookUp| l.requested.as_ref().is_some_and(|requested| requested.deadline <= now);
         let late = self.loading.look_ups.iter().filter(|(_, look_up)| is_late(look_up));
         let late: Vec<String> = late.map(|(name, _)| name.clone()).collect();
         for name in late {
             self.looked_up(&name, Err("fetching jwt timed out".to_owned()));
         }
-        self.tell_loads();
+        self.report_loads();
     }
 
     /// Fails all lookups at shutdown.
@@ -237,7 +246,7 @@ impl AccountLoader {
         for name in all {
             self.looked_up(&name, Err("fetching jwt failed due to shutdown".to_owned()));
         }
-        self.tell_loads();
+        self.report_loads();
         while let Some(number) = self.loading.settling.keys().next().copied() {
             self.settled(number);
         }
@@ -247,8 +256,8 @@ impl AccountLoader {
     fn looked_up(&mut self, name: &str, fetched: Result<String, String>) {
         let Some(look_up) = self.loading.look_ups.get_mut(name) else { return };
         let took = look_up.begun.elapsed();
-        if let Some(asked) = look_up.asked.take() {
-            asked.interest.end();
+        if let Some(requested) = look_up.requested.take() {
+            requested.interest.end();
         }
         let log = &self.server.log;
         let line = format!("Account [{name}] fetch took {}", crate::base::format::GoDuration(took));
@@ -276,7 +285,7 @@ impl AccountLoader {
     }
 
     /// Passes lookup results to the loads. The lookups that they start next may complete at once.
-    fn tell_loads(&mut self) {
+    fn report_loads(&mut self) {
         while let Some((name, found)) = self.loading.found.pop_front() {
             let Some(look_up) = self.loading.look_ups.remove(&name) else { continue };
             for number in look_up.loads {
@@ -361,10 +370,10 @@ impl AccountLoader {
         // Wait for JetStream, so that a client that logs in next finds the new limits.
         let handle = self.server.jetstream().filter(|_| !stored.is_empty());
         self.loading.settling.insert(number, (then, result));
-        let orders = self.orders.clone();
+        let commands = self.commands.clone();
         let settled = move || {
             // This fails only if the account loader has stopped, and then it has completed all loads.
-            let _ = orders.send(Order::Settled(number));
+            let _ = commands.send(Command::Settled(number));
         };
         if !handle.is_some_and(|handle| handle.set_accounts(stored, settled)) {
             self.settled(number);
@@ -383,7 +392,7 @@ impl AccountLoader {
     }
 
     /// What JetStream has to know of an account whose claims are in force.
-    fn jetstream_facts(&self, name: &str) -> Option<AccountFacts> {
+    fn jetstream_facts(&self, name: &str) -> Option<AccountSpec> {
         let account = self.server.account(name)?;
         if self.server.is_system_account(&account) {
             return None;
@@ -404,12 +413,12 @@ impl AccountLoader {
         });
         for then in then {
             match then {
-                Then::Tell(done) => done(result.clone()),
-                Then::TellRenewed(done) => done(result.clone().map_err(|error| {
+                OnLoaded::Tell(done) => done(result.clone()),
+                OnLoaded::NotifyRenewed(done) => done(result.clone().map_err(|error| {
                     if error == SAME_CLAIMS { error } else { "account expired".to_owned() }
                 })),
-                Then::Answer(reply, outcome) => self.answer(&reply, outcome),
-                Then::Bootstrapped => self.bootstrapped(result.is_ok()),
+                OnLoaded::Answer(reply, outcome) => self.respond(&reply, outcome),
+                OnLoaded::Bootstrapped => self.bootstrapped(result.is_ok()),
             }
         }
     }
@@ -467,9 +476,9 @@ fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, Str
 mod tests {
     use super::*;
     use crate::base::jwt::Share;
-    use crate::base::jwt::shares::Import;
+    use crate::base::jwt::import_export::Import;
 
-    fn order(accounts: &[(&str, &str)]) -> String {
+    fn command(accounts: &[(&str, &str)]) -> String {
         let all = accounts.iter().map(|(name, imports)| {
             let mut claims = AccountClaims::new(name);
             let import = |from: char| Import {
@@ -485,12 +494,12 @@ mod tests {
 
     #[test]
     fn accounts_come_behind_those_that_they_import_from() {
-        assert_eq!(order(&[("A", "B"), ("B", "C"), ("C", "")]), "CBA");
-        assert_eq!(order(&[("A", "CB"), ("C", ""), ("B", "C")]), "CBA");
-        assert_eq!(order(&[("A", "BC"), ("B", ""), ("C", "D"), ("D", "B")]), "BDCA");
-        assert_eq!(order(&[("A", "X"), ("B", "")]), "AB");
+        assert_eq!(command(&[("A", "B"), ("B", "C"), ("C", "")]), "CBA");
+        assert_eq!(command(&[("A", "CB"), ("C", ""), ("B", "C")]), "CBA");
+        assert_eq!(command(&[("A", "BC"), ("B", ""), ("C", "D"), ("D", "B")]), "BDCA");
+        assert_eq!(command(&[("A", "X"), ("B", "")]), "AB");
         // Where there is none, each still comes once.
-        assert_eq!(order(&[("A", "B"), ("B", "CA"), ("C", "A")]), "CBA");
-        assert_eq!(order(&[("A", "A")]), "A");
+        assert_eq!(command(&[("A", "B"), ("B", "CA"), ("C", "A")]), "CBA");
+        assert_eq!(command(&[("A", "A")]), "A");
     }
 }

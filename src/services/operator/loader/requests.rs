@@ -1,15 +1,15 @@
-//! Requests about the claims of accounts, on the system account (spec 03 §22.4).
+//! Requests about the claims of accounts, on the system account.
 
-use super::loading::Then;
+use super::loading::OnLoaded;
 use super::{AccountLoader, Resolver, unix_now};
 use crate::base::jwt::{AccountClaims, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
 use crate::core::events::ServerInfo;
 use crate::core::internal::{Outgoing, Received};
 use crate::services::operator::updates::{
-    self, Answer, FAILED, Failure, Outcome, SUBJECTS, Status,
+    self, ClaimsResponse, FAILED, Failure, Outcome, SUBJECTS, Status,
 };
-use parser::quote::quote;
+use parser::compat::quote::quote;
 use serde::Serialize;
 use std::time::Instant;
 
@@ -22,11 +22,11 @@ const UPDATE_OF_ACCOUNT: u64 = 1;
 const UPDATE: u64 = 2;
 const LOOKUP: u64 = 3;
 const PACK: u64 = 4;
-const PACK_ANSWER: u64 = 5;
+const PACK_REPLY: u64 = 5;
 const LIST: u64 = 6;
 const DELETE: u64 = 7;
-/// Answers to look-ups of this server.
-pub(super) const LOOKUP_ANSWER: u64 = 8;
+/// Replies to look-ups of this server.
+pub(super) const LOOKUP_REPLY: u64 = 8;
 
 /// A pack request in progress, with the accounts still to send.
 pub(super) struct Packing {
@@ -57,7 +57,7 @@ impl AccountLoader {
             wanted.push(("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP".to_owned(), None, LOOKUP));
             wanted.push(("$SYS.REQ.CLAIMS.PACK".to_owned(), Some("responder"), PACK));
             self.pack_inbox = self.inbox_subject();
-            wanted.push((self.pack_inbox.clone(), None, PACK_ANSWER));
+            wanted.push((self.pack_inbox.clone(), None, PACK_REPLY));
         }
         for (subject, queue, tag) in wanted {
             match system.subscribe(subject.as_bytes(), queue.map(str::as_bytes), tag) {
@@ -75,10 +75,10 @@ impl AccountLoader {
             UPDATE => self.update_request(message),
             LOOKUP => self.lookup_request(message),
             PACK => self.pack_request(message),
-            PACK_ANSWER => self.merge_answer(message),
+            PACK_REPLY => self.merge_response(message),
             LIST => self.list_request(message),
             DELETE => self.delete_request(message),
-            LOOKUP_ANSWER => self.lookup_answer(message),
+            LOOKUP_REPLY => self.lookup_response(message),
             _ => {}
         }
     }
@@ -90,12 +90,12 @@ impl AccountLoader {
         match &self.resolver {
             Resolver::Memory(_) | Resolver::Url(_) => {
                 if let Some(outcome) = self.update_loaded(account, message) {
-                    self.answer(message.reply, outcome);
+                    self.respond(message.reply, outcome);
                 }
             }
             Resolver::Full(_) | Resolver::Cache(_) => {
                 if let Some(outcome) = self.update_stored(Some(account), message) {
-                    self.answer(message.reply, outcome);
+                    self.respond(message.reply, outcome);
                 }
             }
         }
@@ -103,7 +103,7 @@ impl AccountLoader {
 
     fn update_request(&mut self, message: &Received<'_>) {
         if let Some(outcome) = self.update_stored(None, message) {
-            self.answer(message.reply, outcome);
+            self.respond(message.reply, outcome);
         }
     }
 
@@ -118,7 +118,7 @@ impl AccountLoader {
         let Some(known) = self.server.account(account).filter(|a| a.trust().is_some()) else {
             return Some((of, "jwt update skipped", Ok(())));
         };
-        let updated = Then::Answer(message.reply.to_vec(), (of.clone(), "jwt updated", Ok(())));
+        let updated = OnLoaded::Answer(message.reply.to_vec(), (of.clone(), "jwt updated", Ok(())));
         match self.update(&known, &token, Some(updated)) {
             Ok(()) => None,
             Err(error) => Some((of, FAILED, Err(error))),
@@ -137,8 +137,8 @@ impl AccountLoader {
         if !self.is_loaded(&of) {
             return Some(outcome);
         }
-        let answered = Then::Answer(message.reply.to_vec(), outcome.clone());
-        self.apply_stored(&of, Some(answered)).err().map(|()| outcome)
+        let replied = OnLoaded::Answer(message.reply.to_vec(), outcome.clone());
+        self.apply_stored(&of, Some(replied)).err().map(|()| outcome)
     }
 
     /// Stores claims. Returns their account and the response text, or as `Err` the final outcome if they must not
@@ -196,7 +196,7 @@ impl AccountLoader {
     }
 
     /// Applies newly stored claims if their account is loaded, then runs `then`. An error has already been logged.
-    fn apply_stored(&mut self, account: &str, then: Option<Then>) -> Result<(), ()> {
+    fn apply_stored(&mut self, account: &str, then: Option<OnLoaded>) -> Result<(), ()> {
         if !self.is_loaded(account) {
             return Ok(());
         }
@@ -208,7 +208,7 @@ impl AccountLoader {
         })
     }
 
-    pub(super) fn answer(&mut self, reply: &[u8], outcome: Outcome) {
+    pub(super) fn respond(&mut self, reply: &[u8], outcome: Outcome) {
         updates::log(&self.server.log, &outcome);
         if !reply.is_empty() {
             let body = updates::encode(self.server_part(), &outcome);
@@ -277,7 +277,7 @@ impl AccountLoader {
     }
 
     /// Merges claims received from another server.
-    fn merge_answer(&mut self, message: &Received<'_>) {
+    fn merge_response(&mut self, message: &Received<'_>) {
         if message.body.is_empty() {
             return;
         }
@@ -331,7 +331,7 @@ impl AccountLoader {
             Ok(accounts) => accounts,
             Err(error) => {
                 let text = format!("delete accounts request by {by} failed");
-                return self.answer_text(message.reply, &text, Err(error));
+                return self.response_text(message.reply, &text, Err(error));
             }
         };
         let Some(directory) = self.resolver.directory() else { return };
@@ -341,13 +341,17 @@ impl AccountLoader {
         }
         let deleted = deleted.len();
         if errors.is_empty() {
-            return self.answer_text(message.reply, &format!("deleted {deleted} accounts"), Ok(()));
+            return self.response_text(
+                message.reply,
+                &format!("deleted {deleted} accounts"),
+                Ok(()),
+            );
         }
         let text = format!("deleted {deleted} accounts, failed for {}", errors.len());
-        self.answer_text(message.reply, &text, Err(errors.join("\n")));
+        self.response_text(message.reply, &text, Err(errors.join("\n")));
     }
 
-    fn answer_text(&mut self, reply: &[u8], text: &str, result: Result<(), String>) {
+    fn response_text(&mut self, reply: &[u8], text: &str, result: Result<(), String>) {
         let log = self.server.log.clone();
         let failed = result.as_ref().err().map(|error| format!("{text} - {error}"));
         match &failed {
@@ -362,7 +366,7 @@ impl AccountLoader {
             None => (Some(Status { account: "", code: 200, message: text }), None),
             Some(line) => (None, Some(Failure { account: "", code: 500, description: line })),
         };
-        self.send_json(reply, &Answer { server, data, error });
+        self.send_json(reply, &ClaimsResponse { server, data, error });
     }
 
     /// Validates a delete request. Returns its subject and the accounts to delete.

@@ -1,4 +1,4 @@
-//! Account claims in a directory: one file `<account>.jwt` for each (spec 03 §22.3).
+//! Account claims in a directory: one file `<account>.jwt` for each.
 //!
 //! The directory is indexed when it is opened; files added later are indexed on first use. A file is written under
 //! a temporary name and renamed, so a crash leaves the old or the new version. An update or deletion is durable
@@ -12,7 +12,7 @@ use crate::base::config::options::operator::{DeleteMode, DirectoryResolver};
 use crate::base::jwt::{Base, decode_generic};
 use crate::base::nkey::{self, KeyType};
 use jetstream::disk::{Durability, RealDisk, SharedDisk};
-use parser::quote::quote;
+use parser::compat::quote::quote;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -355,6 +355,6 @@ impl Directory {
 }
 
 #[cfg(test)]
-mod keeping;
+mod eviction_tests;
 #[cfg(test)]
 mod tests;

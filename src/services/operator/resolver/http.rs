@@ -2,17 +2,17 @@
 
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::url::Url;
-use crate::base::http_client::{self, Request};
-use crate::base::tls::client;
+use crate::base::http::client::Request;
+use crate::base::{http, tls};
 use eventloop::rustls::ClientConfig;
-use parser::quote::quote;
+use parser::compat::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The total timeout of a request.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(1_900);
 /// The longest answer, head included: the longest token and some room.
-const MAX_ANSWER_BYTES: usize = crate::base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = crate::base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
 
 /// Fetches from one server.
 pub struct Fetcher {
@@ -28,7 +28,7 @@ impl Fetcher {
     /// The URL is invalid, or TLS cannot be used as configured.
     pub fn new(base: &str, tls: Option<&TlsOptions>) -> Result<Fetcher, String> {
         let url = Url::parse(base)?;
-        let tls = match client::config(tls) {
+        let tls = match tls::client::config(tls) {
             Ok(tls) => Some(tls),
             Err(error) if url.scheme == "https" => return Err(error),
             // Only a redirect could need TLS.
@@ -56,14 +56,14 @@ impl Fetcher {
             headers: "",
             body: b"",
             timeout: TIMEOUT,
-            max_answer_bytes: MAX_ANSWER_BYTES,
+            max_response_bytes: MAX_RESPONSE_BYTES,
         };
-        let answer = http_client::ask(&request, self.tls.as_ref()).map_err(|e| failed(&e))?;
-        if answer.status != 200 {
-            let (status, reason) = (answer.status, answer.reason);
+        let response = http::client::send(&request, self.tls.as_ref()).map_err(|e| failed(&e))?;
+        if response.status != 200 {
+            let (status, reason) = (response.status, response.reason);
             return Err(failed(&format!("{status} {reason}").trim_end()));
         }
-        String::from_utf8(answer.body).map_err(|_| failed(&"malformed HTTP response"))
+        String::from_utf8(response.body).map_err(|_| failed(&"malformed HTTP response"))
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
 
     /// Answers requests, one after the other, and returns them. Connections stay open until the last
     /// one is answered.
-    fn answer_all<T>(texts: Vec<T>) -> (String, std::thread::JoinHandle<Vec<String>>)
+    fn reply_to_all<T>(texts: Vec<T>) -> (String, std::thread::JoinHandle<Vec<String>>)
     where
         T: AsRef<[u8]> + Send + 'static,
     {
@@ -108,11 +108,11 @@ mod tests {
     #[test]
     fn redirections_are_followed_and_credentials_stay_with_their_host() {
         let token = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\ntoken\r\n0\r\n\r\n";
-        let (there, last) = answer_all(vec![token.to_owned()]);
+        let (there, last) = reply_to_all(vec![token.to_owned()]);
         let to = |location: &str| {
             format!("HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n")
         };
-        let (here, first) = answer_all(vec![to("/moved"), to(&format!("http://{there}/x"))]);
+        let (here, first) = reply_to_all(vec![to("/moved"), to(&format!("http://{there}/x"))]);
         let fetcher = Fetcher::new(&format!("http://u:p@{here}/"), None).unwrap();
         assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
         let requests = first.join().unwrap();
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn a_server_that_leads_round_is_given_up_and_its_password_is_not_shown() {
         let round = "HTTP/1.1 302 Found\r\nLocation: /AX\r\nContent-Length: 0\r\n\r\n";
-        let (here, thread) = answer_all(vec![round.to_owned(); 11]);
+        let (here, thread) = reply_to_all(vec![round.to_owned(); 11]);
         let fetcher = Fetcher::new(&format!("http://u:secret@{here}/"), None).unwrap();
         let error = fetcher.fetch("AX").unwrap_err();
         let shown = format!("could not fetch <\"http://u:xxxxx@{here}/AX\">: ");
@@ -149,8 +149,8 @@ mod tests {
             [head.into_bytes(), body].concat()
         };
         let cut = "HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: 5\r\n\r\ntoken";
-        let bomb = compressed(&vec![b'x'; MAX_ANSWER_BYTES + 1]);
-        let (here, thread) = answer_all(vec![compressed(b"token"), cut.into(), bomb]);
+        let bomb = compressed(&vec![b'x'; MAX_RESPONSE_BYTES + 1]);
+        let (here, thread) = reply_to_all(vec![compressed(b"token"), cut.into(), bomb]);
         let fetcher = Fetcher::new(&format!("http://{here}/"), None).unwrap();
         assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
         assert!(fetcher.fetch("AX").is_err_and(|e| e.contains("gzip")));
@@ -162,14 +162,14 @@ mod tests {
     fn answers_may_have_many_headers() {
         let many: String = (0..200).map(|n| format!("X-{n}: v\r\n")).collect();
         let text = format!("HTTP/1.1 200 OK\r\n{many}Content-Length: 5\r\n\r\ntoken");
-        let (here, thread) = answer_all(vec![text]);
+        let (here, thread) = reply_to_all(vec![text]);
         let fetcher = Fetcher::new(&format!("http://{here}/"), None).unwrap();
         assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
         thread.join().unwrap();
     }
 
     /// Answers one request, and returns its first line.
-    fn answer(text: &'static str) -> (String, std::thread::JoinHandle<String>) {
+    fn respond(text: &'static str) -> (String, std::thread::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/jwt/v1/accounts/", listener.local_addr().unwrap());
         let thread = std::thread::spawn(move || {
@@ -193,7 +193,7 @@ mod tests {
             "HTTP/1.0 200 OK\r\n\r\ntoken",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nto\r\n3\r\nken\r\n0\r\n\r\n",
         ] {
-            let (url, thread) = answer(text);
+            let (url, thread) = respond(text);
             let fetcher = Fetcher::new(&url, None).unwrap();
             assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"), "{text}");
             assert_eq!(thread.join().unwrap(), "GET /jwt/v1/accounts/AX HTTP/1.1");
@@ -202,14 +202,14 @@ mod tests {
 
     #[test]
     fn anything_but_success_is_an_error_with_the_address() {
-        let (url, thread) = answer("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
+        let (url, thread) = respond("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
         let fetcher = Fetcher::new(&url, None).unwrap();
         assert_eq!(
             fetcher.fetch("AX").unwrap_err(),
             format!("could not fetch <\"{url}AX\">: 404 Not Found")
         );
         thread.join().unwrap();
-        let (url, thread) = answer("nonsense");
+        let (url, thread) = respond("nonsense");
         assert!(Fetcher::new(&url, None).unwrap().fetch("").unwrap_err().contains("malformed"));
         thread.join().unwrap();
         // Nobody listens there any more.
@@ -245,8 +245,8 @@ mod tests {
                     _ => return false,
                 }
             }
-            let answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ntoken";
-            stream.write_all(answer.as_bytes()).unwrap();
+            let response = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ntoken";
+            stream.write_all(response.as_bytes()).unwrap();
             stream.flush().unwrap();
             true
         });

@@ -1,4 +1,4 @@
-//! The account resolvers (spec 03 §22.3). Only the loader uses them, and it may block on the disk. A URL resolver is
+//! The account resolvers. Only the loader uses them, and it may block on the disk. A URL resolver is
 //! queried through [`fetches`], and other NATS servers by the loader itself.
 
 pub mod directory;
@@ -97,7 +97,7 @@ impl Resolver {
         }
         for (account, token) in tokens {
             if let Err(e) = crate::base::jwt::decode_account(token) {
-                let account = parser::quote::quote(account.as_bytes());
+                let account = parser::compat::quote::quote(account.as_bytes());
                 return Err(format!("preload account error for {account}: {e}"));
             }
             // A directory keeps what is newer; that is no failure.

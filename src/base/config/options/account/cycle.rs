@@ -1,4 +1,4 @@
-//! Whether an import would lead back to the account that has it (spec 03 §14). Accounts are known by
+//! Whether an import would lead back to the account that has it. Accounts are known by
 //! a number here, so that configured and running ones can be searched alike.
 
 use std::collections::{HashSet, VecDeque};

@@ -1,4 +1,4 @@
-//! Connecting imports with exports (spec 02 §5.8, "Linking"; spec 03 §14).
+//! Connecting imports with exports.
 //!
 //! The accounts of a running server do this again with their own data structures. The
 //! configuration does it to refuse what could not work: imports of nothing, imports that are not

@@ -1,4 +1,4 @@
-//! Reading `mappings {}` (spec 02 §5.10) and checking that they can be applied.
+//! Reading `mappings {}` and checking that they can be applied.
 
 use super::{AccountOptions, MapDestination, Mapping};
 use crate::base::config::lang::{Kind, Value};

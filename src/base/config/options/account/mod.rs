@@ -1,10 +1,10 @@
-//! `accounts {}` (spec 02 §5.8 and §5.10, spec 03 §2.3 and §14).
+//! `accounts {}`.
 
 pub mod cycle;
+mod import_export;
 mod link;
 mod mapping;
 pub(super) mod parse;
-mod shares;
 pub(crate) mod subject_index;
 
 use super::auth::Permissions;

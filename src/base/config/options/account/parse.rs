@@ -1,4 +1,4 @@
-//! Reading `accounts {}` (spec 02 §5.8).
+//! Reading `accounts {}`.
 
 use super::{AccountLimits, AccountOptions, GLOBAL_ACCOUNT, JetStreamAccountLimits};
 use crate::base::config::lang::{Kind, Table, Value};

@@ -1,4 +1,4 @@
-//! `leafnodes {}` (spec 02 §5.3 and §5.5).
+//! `leafnodes {}`.
 
 mod parse;
 mod remote;

@@ -1,4 +1,4 @@
-//! Reading `leafnodes {}` but for its remotes (spec 02 §5.3).
+//! Reading `leafnodes {}` but for its remotes.
 
 use super::{LeafNodeOptions, LeafUser};
 use crate::base::config::lang::Value;

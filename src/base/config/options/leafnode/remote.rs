@@ -1,4 +1,4 @@
-//! Reading `leafnodes { remotes }` (spec 02 §5.5).
+//! Reading `leafnodes { remotes }`.
 
 use super::{HttpProxyOptions, RemoteLeafOptions};
 use crate::base::config::environment::Environment;

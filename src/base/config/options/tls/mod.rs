@@ -1,4 +1,4 @@
-//! `tls {}` blocks (spec 02 §5.11).
+//! `tls {}` blocks.
 
 pub(in crate::base::config) mod files;
 pub(in crate::base::config) mod parse;

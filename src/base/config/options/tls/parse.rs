@@ -1,4 +1,4 @@
-//! Reading a `tls {}` block (spec 02 §5.11). The first error ends the block.
+//! Reading a `tls {}` block. The first error ends the block.
 
 use super::{CertificatePair, CipherSuite, Curve, OcspPeerOptions, TlsOptions, TlsVersion, files};
 use crate::base::config::hints;

@@ -1,0 +1,93 @@
+//! The operations of a consumer's log.
+
+use crate::meta::Malformed;
+use bytes::{Buf, BufMut, Bytes};
+use jetstream::consumer::ConsumerOp;
+use jetstream::types::{ConsumerSequence, StreamSequence};
+use jetstream::util::time::Timestamp;
+use jetstream::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
+
+const DELIVERED: u8 = 7;
+const ACKED: u8 = 8;
+const SKIP: u8 = 10;
+const PULL_ADDED: u8 = 12;
+const PULL_REMOVED: u8 = 13;
+const RESET: u8 = 18;
+
+/// Reads an entry of the log.
+///
+/// # Errors
+/// The entry is corrupt or from a later version. The caller must not apply the entries after it.
+pub fn decode(entry: &Bytes) -> Result<ConsumerOp, Malformed> {
+    let bad = || Malformed("jetstream cluster bad replicated consumer entry".to_owned());
+    let (&operation, mut body) = entry.split_first().ok_or_else(bad)?;
+    let mut rest = body;
+    let mut number = || take_uvarint(&mut rest).ok_or_else(bad);
+    Ok(match operation {
+        DELIVERED => {
+            let (consumer, stream, count) = (number()?, number()?, number()?);
+            let timestamp = Timestamp::from_nanos(take_varint(&mut rest).ok_or_else(bad)?);
+            let (consumer, stream) = (ConsumerSequence::new(consumer), StreamSequence::new(stream));
+            ConsumerOp::Delivered { consumer, stream, count, timestamp }
+        }
+        ACKED => {
+            let (consumer, stream) = (number()?, number()?);
+            let (consumer, stream) = (ConsumerSequence::new(consumer), StreamSequence::new(stream));
+            ConsumerOp::Acked { consumer, stream }
+        }
+        SKIP | RESET if body.len() < 8 => return Err(bad()),
+        SKIP => ConsumerOp::Skip(StreamSequence::new(body.get_u64_le())),
+        RESET => {
+            let first = StreamSequence::new(body.get_u64_le());
+            ConsumerOp::Reset(first, entry.slice_ref(body))
+        }
+        PULL_ADDED => ConsumerOp::PullAdded(entry.slice_ref(body)),
+        PULL_REMOVED => ConsumerOp::PullRemoved(entry.slice_ref(body)),
+        code => return Err(Malformed(format!("unknown consumer entry op type: {code}"))),
+    })
+}
+
+/// Encodes entries into slices of one buffer.
+pub fn encode_all(ops: &[ConsumerOp]) -> Vec<Bytes> {
+    let mut buffer = Vec::with_capacity(ops.len() * 24);
+    let encode = |op| {
+        encode_into(op, &mut buffer);
+        buffer.len()
+    };
+    let ends: Vec<usize> = ops.iter().map(encode).collect();
+    super::split(buffer, &ends)
+}
+
+fn encode_into(op: &ConsumerOp, out: &mut Vec<u8>) {
+    match op {
+        ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
+            out.push(DELIVERED);
+            for number in [consumer.get(), stream.get(), *count] {
+                put_uvarint(out, number);
+            }
+            put_varint(out, timestamp.nanos());
+        }
+        ConsumerOp::Acked { consumer, stream } => {
+            out.push(ACKED);
+            put_uvarint(out, consumer.get());
+            put_uvarint(out, stream.get());
+        }
+        ConsumerOp::Skip(next) => {
+            out.push(SKIP);
+            out.put_u64_le(next.get());
+        }
+        ConsumerOp::Reset(first, reply) => {
+            out.push(RESET);
+            out.put_u64_le(first.get());
+            out.extend_from_slice(reply);
+        }
+        ConsumerOp::PullAdded(reply) | ConsumerOp::PullRemoved(reply) => {
+            out.push(if matches!(op, ConsumerOp::PullAdded(_)) {
+                PULL_ADDED
+            } else {
+                PULL_REMOVED
+            });
+            out.extend_from_slice(reply);
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The entries in the RAFT logs of streams and consumers.
+
+pub mod consumer;
+pub mod message;
+pub mod stream;
+
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+
+/// Cuts a buffer into the entries that end at `ends`.
+fn split(buffer: Vec<u8>, ends: &[usize]) -> Vec<Bytes> {
+    let buffer = Bytes::from(buffer);
+    let mut start = 0;
+    ends.iter().map(|end| buffer.slice(std::mem::replace(&mut start, *end)..*end)).collect()
+}

@@ -1,0 +1,311 @@
+//! The operations of a stream's log.
+
+use super::message::{self, MESSAGE, MESSAGE_COMPRESSED};
+use crate::meta::Malformed;
+use crate::meta::assignment::Requester;
+use crate::meta::json::{Fields, Object};
+use bytes::{Buf, BufMut, Bytes};
+use jetstream::store::limits::Limits;
+use jetstream::stream::{BatchPlace, Change, ReplicatedMessage};
+use jetstream::util::varint::{put_uvarint, take_uvarint};
+use serde::{Deserialize, Serialize};
+
+const PURGE: u8 = 5;
+const DELETE: u8 = 6;
+const DELETE_RANGE: u8 = 15;
+const BATCHED: u8 = 16;
+const BATCH_COMMIT: u8 = 17;
+
+/// An entry of a stream's log.
+#[derive(Clone, Debug, PartialEq)]
+pub enum StreamOp {
+    /// A message is stored.
+    Message(ReplicatedMessage),
+    /// A message is stored with the others of its atomic batch.
+    Batched(BatchPlace, ReplicatedMessage),
+    /// Messages are removed at a client's request.
+    Purge(Purge),
+    /// One message is removed.
+    Delete(Delete),
+    /// An operation that the reference does not have.
+    Marker(Marker),
+    /// A range of sequences is skipped.
+    Gap {
+        /// The first of them.
+        first: u64,
+        /// How many.
+        count: u64,
+    },
+}
+
+/// An operation of our own. It is written as the field `marker` in the deletion of sequence 0, which
+/// changes nothing on a reference server; an unknown operation code would stop that server's replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Marker {
+    /// An update of the stream's limits takes effect.
+    Limits {
+        /// The new limits.
+        limits: Limits,
+        /// The leader's first sequence. What has expired below it stays gone if `max_age` was raised.
+        first: u64,
+    },
+    /// Every replica computes the digest of a bounded part of its messages.
+    Digest {
+        /// Names this comparison.
+        id: u64,
+        /// The first sequence of the part.
+        from: u64,
+        /// Only messages from this time on count, in nanoseconds since the Unix epoch.
+        since: i64,
+    },
+    /// Every replica compares its digest with the leader's.
+    Compare {
+        /// As in [`Marker::Digest`].
+        id: u64,
+        /// The leader's hash.
+        hash: u64,
+    },
+}
+
+/// The client request behind a purge or delete.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClientRequest {
+    /// The requesting client.
+    pub client: Requester,
+    /// The stream.
+    pub stream: String,
+    /// The subject of the request.
+    pub subject: String,
+    /// Where the reply goes; empty for nowhere.
+    pub reply: String,
+}
+
+/// See [`StreamOp::Purge`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Purge {
+    /// The request to answer.
+    pub requested: ClientRequest,
+    /// The stream's last sequence when it was asked for.
+    pub last: u64,
+    /// The purge options; `None` purges everything.
+    pub request: Option<PurgeRequest>,
+}
+
+/// What of a stream is purged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PurgeRequest {
+    /// Purge only messages below this sequence.
+    #[serde(rename = "seq", skip_serializing_if = "is_zero")]
+    pub sequence: u64,
+    /// Only these subjects.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub filter: String,
+    /// The number of messages to keep.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub keep: u64,
+}
+
+/// See [`StreamOp::Delete`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Delete {
+    /// The request to answer.
+    pub requested: ClientRequest,
+    /// The message.
+    pub sequence: u64,
+    /// Do not overwrite the message's data.
+    pub no_erase: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Range {
+    #[serde(rename = "First")]
+    first: u64,
+    #[serde(rename = "Num")]
+    count: u64,
+}
+
+fn is_zero(n: &u64) -> bool {
+    *n == 0
+}
+
+impl ClientRequest {
+    fn take(fields: &mut Fields<'_>) -> Result<ClientRequest, Malformed> {
+        let client = fields.raw("client").map(Requester::decode).transpose()?;
+        Ok(ClientRequest {
+            client: client.unwrap_or_default(),
+            stream: fields.take("stream")?,
+            subject: fields.take("subject")?,
+            reply: fields.take("reply")?,
+        })
+    }
+
+    fn begin(&self) -> Object {
+        let mut object = Object::new();
+        if self.client != Requester::default() {
+            object.raw("client", &self.client.encode_whole());
+        }
+        object.field("stream", &self.stream);
+        object
+    }
+
+    fn end(&self, object: &mut Object) -> Vec<u8> {
+        object.field("subject", &self.subject).field("reply", &self.reply).end()
+    }
+}
+
+/// Reads `u16 length, id · uvarint sequence · operation`. The message follows.
+fn take_place(operation: u8, mut body: Bytes) -> Option<(BatchPlace, u8, Bytes)> {
+    let length = usize::from(body.try_get_u16_le().ok()?);
+    let id = (body.len() >= length).then(|| body.split_to(length))?;
+    let mut rest = &*body;
+    let sequence = take_uvarint(&mut rest)?;
+    let (inner, rest) = rest.split_first()?;
+    let place = BatchPlace { id, sequence, commits: operation == BATCH_COMMIT };
+    matches!(*inner, MESSAGE | MESSAGE_COMPRESSED).then(|| (place, *inner, body.slice_ref(rest)))
+}
+
+/// Encodes entries into slices of one buffer.
+///
+/// # Errors
+/// When a part of a message is too long.
+pub fn encode_all(ops: impl Iterator<Item = StreamOp>) -> Result<Vec<Bytes>, Malformed> {
+    let (mut buffer, mut ends) = (Vec::new(), Vec::with_capacity(ops.size_hint().0));
+    for op in ops {
+        op.encode_into(&mut buffer)?;
+        ends.push(buffer.len());
+    }
+    Ok(super::split(buffer, &ends))
+}
+
+impl StreamOp {
+    /// The entry for a change that the leader of `stream` proposes.
+    pub fn of(change: Change, stream: &str) -> StreamOp {
+        let requested = || ClientRequest { stream: stream.to_owned(), ..ClientRequest::default() };
+        match change {
+            Change::Message(message) => StreamOp::Message(message),
+            Change::Batched(place, message) => StreamOp::Batched(place, message),
+            Change::Removal(sequence) => StreamOp::Delete(Delete {
+                requested: requested(),
+                sequence: sequence.get(),
+                no_erase: true,
+            }),
+            Change::Purge(last) => {
+                StreamOp::Purge(Purge { requested: requested(), last: last.get(), request: None })
+            }
+            Change::Limits(limits, first) => {
+                StreamOp::Marker(Marker::Limits { limits, first: first.get() })
+            }
+            Change::Gap { first, count } => StreamOp::Gap { first, count },
+        }
+    }
+
+    /// Decodes a log entry.
+    ///
+    /// # Errors
+    /// The entry is corrupt or from a later version. The caller must not apply the entries after it.
+    pub fn decode(entry: &Bytes) -> Result<StreamOp, Malformed> {
+        let Some(operation) = entry.first().copied() else {
+            return Err(Malformed("jetstream cluster bad replicated entry".to_owned()));
+        };
+        let body = entry.slice(1..);
+        Ok(match operation {
+            MESSAGE | MESSAGE_COMPRESSED => StreamOp::Message(message::decode(operation, body)?),
+            BATCHED | BATCH_COMMIT => {
+                let bad = || Malformed("jetstream cluster bad replicated batch msg".to_owned());
+                let (place, inner, rest) = take_place(operation, body).ok_or_else(bad)?;
+                StreamOp::Batched(place, message::decode(inner, rest)?)
+            }
+            PURGE => {
+                let mut fields = Fields::of(&body)?;
+                StreamOp::Purge(Purge {
+                    requested: ClientRequest::take(&mut fields)?,
+                    last: fields.take("last_seq")?,
+                    request: fields.take("request")?,
+                })
+            }
+            DELETE => {
+                let mut fields = Fields::of(&body)?;
+                match fields.take("marker")? {
+                    Some(Marker::Limits { limits, .. }) if !limits.is_valid() => {
+                        return Err(Malformed("stream limits are out of range".to_owned()));
+                    }
+                    Some(marker) => return Ok(StreamOp::Marker(marker)),
+                    None => {}
+                }
+                StreamOp::Delete(Delete {
+                    requested: ClientRequest::take(&mut fields)?,
+                    sequence: fields.take("seq")?,
+                    no_erase: fields.take("no_erase")?,
+                })
+            }
+            DELETE_RANGE => {
+                let range: Range = serde_json::from_slice(&body)
+                    .map_err(|error| Malformed(format!("delete range: {error}")))?;
+                StreamOp::Gap { first: range.first, count: range.count }
+            }
+            code => return Err(Malformed(format!("unknown stream entry op type: {code}"))),
+        })
+    }
+
+    /// Encodes the operation as a log entry.
+    ///
+    /// # Errors
+    /// When a part of a message is too long.
+    pub fn encode(&self) -> Result<Bytes, Malformed> {
+        let mut out = Vec::new();
+        self.encode_into(&mut out)?;
+        Ok(out.into())
+    }
+
+    fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), Malformed> {
+        let (operation, json) = match self {
+            StreamOp::Message(committed) => return message::encode(committed, out),
+            StreamOp::Batched(BatchPlace { id, sequence, commits }, committed) => {
+                let long = |_| Malformed("the id of the batch is too long".to_owned());
+                out.push(if *commits { BATCH_COMMIT } else { BATCHED });
+                out.put_u16_le(u16::try_from(id.len()).map_err(long)?);
+                out.extend_from_slice(id);
+                put_uvarint(out, *sequence);
+                return message::encode(committed, out);
+            }
+            StreamOp::Purge(Purge { requested, last, request }) => {
+                let mut object = requested.begin();
+                object.field("last_seq", last);
+                let json = requested.end(&mut object);
+                (PURGE, with_field(json, "request", request.as_ref()))
+            }
+            StreamOp::Delete(Delete { requested, sequence, no_erase }) => {
+                let mut object = requested.begin();
+                object.field("seq", sequence).unless_default("no_erase", no_erase);
+                (DELETE, requested.end(&mut object))
+            }
+            StreamOp::Marker(marker) => {
+                // The reference uses `client` when it logs that there is no such message.
+                let mut object = Object::new();
+                object.raw("client", b"{}").field("seq", &0).field("no_erase", &true);
+                (DELETE, object.field("marker", marker).end())
+            }
+            StreamOp::Gap { first, count } => {
+                let range = Range { first: *first, count: *count };
+                (DELETE_RANGE, crate::meta::json::json_of(&range))
+            }
+        };
+        out.push(operation);
+        out.extend_from_slice(&json);
+        out.push(b'\n');
+        Ok(())
+    }
+}
+
+/// Adds a field to an object that is written already.
+fn with_field<T: Serialize>(mut object: Vec<u8>, name: &str, value: Option<&T>) -> Vec<u8> {
+    if let Some(value) = value {
+        object.pop();
+        object.extend_from_slice(format!(",\"{name}\":").as_bytes());
+        object.extend_from_slice(&crate::meta::json::json_of(value));
+        object.push(b'}');
+    }
+    object
+}

@@ -1,0 +1,208 @@
+//! The meta leader's handling of requests that create, change and delete consumers.
+
+use super::stream::read_peer;
+use crate::meta::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
+use crate::meta::op::Op;
+use crate::meta::planner::consumer_replicas;
+use crate::shard::api::router::Request;
+use crate::shard::control::asset;
+use crate::shard::{ClusterContext, ClusterState};
+use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::level;
+use jetstream::api::requests::{CreateConsumerRequest, PauseRequest};
+use jetstream::api::responses::Paused;
+use jetstream::api::shapes;
+use jetstream::api::subjects::{Call, ConsumerCall};
+use jetstream::config::ConsumerConfig;
+use jetstream::consumer::config::request;
+use jetstream::headers;
+use jetstream::shard::PlannedConsumer;
+use jetstream::stream::sourcing::names;
+use jetstream::util::time::DateTime;
+use std::time::Duration;
+
+impl ClusterState {
+    /// The assignment of a consumer, proposals in flight included, without the request that made it.
+    pub(crate) fn planned_consumer(
+        &self,
+        account: &str,
+        stream: &str,
+        name: &str,
+    ) -> Result<ConsumerAssignment, ApiError> {
+        let stream =
+            self.meta.planned().stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
+        let found = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
+        Ok(ConsumerAssignment { reply: String::new(), state: None, ..(**found).clone() })
+    }
+
+    pub(crate) fn create_consumer(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), ApiError> {
+        let mut body: CreateConsumerRequest = request.read(&shapes::CREATE_CONSUMER_REQUEST, cx)?;
+        request.admit(cx)?;
+        match request::check(request.subject, &body.stream_name, &mut body.config) {
+            // The last check is for single servers.
+            Err(Some(error)) if error.is(ErrorKind::StreamReplicasNotSupported) => {}
+            Err(error) => return error.map_or(Ok(()), Err),
+            Ok(()) => {}
+        }
+        let account = &request.account;
+        let parent = self.planned_stream(account, stream)?;
+        if body.config.is_internal() {
+            check_identity(&parent, request)?;
+        }
+        let (name, config) = match cx.engine.plan_consumer(self.meta.planned(), account, body)? {
+            PlannedConsumer::There(name) => (name, None),
+            PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
+        };
+        let assignment = match (self.planned_consumer(account, stream, &name), config) {
+            (Ok(old), config) => {
+                self.check_available(&asset(account, stream, Some(&name)))?;
+                match config {
+                    Some(config) if takes_away_deliveries(&old, &config, cx) => {
+                        return Err(ErrorKind::ConsumerNameExist.into());
+                    }
+                    Some(config) => self.reconfigure_consumer(&parent, old, config)?,
+                    None => old,
+                }
+            }
+            (Err(_), Some(config)) => {
+                let found = self.meta.planned().stream(account, stream);
+                if let Some(reason) = found.and_then(|stream| stream.offline_reason()) {
+                    return Err(ErrorKind::StreamOfflineReason.with(reason));
+                }
+                let group = self.plan_without_loads(|p| p.consumer_group(&parent, &config))?;
+                let (client, created) = (request.client.clone(), cx.now.to_date_time());
+                ConsumerAssignment::new(client, created, stream, &name, config, group)
+            }
+            (Err(error), None) => return Err(error),
+        };
+        self.propose_consumer_change(requested_by(assignment, request), cx);
+        Ok(())
+    }
+
+    fn reconfigure_consumer(
+        &mut self,
+        stream: &StreamAssignment,
+        mut old: ConsumerAssignment,
+        config: ConsumerConfig,
+    ) -> Result<ConsumerAssignment, ApiError> {
+        let replicas = consumer_replicas(&config, &stream.stream.config);
+        if replicas != consumer_replicas(&old.consumer.config, &stream.stream.config) {
+            old.group =
+                self.plan_without_loads(|p| p.resize_consumer(stream, &old.group, replicas, None))?;
+        }
+        Ok(ConsumerAssignment { consumer: Proposed::new(config), ..old })
+    }
+
+    pub(crate) fn delete_consumer(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), ApiError> {
+        request.admit_empty(cx)?;
+        let mut assignment = self.planned_consumer(&request.account, stream, consumer)?;
+        assignment.client.clone_from(&request.client);
+        self.propose(Op::RemoveConsumer(requested_by(assignment, request)), cx);
+        Ok(())
+    }
+
+    pub(crate) fn pause_consumer(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let call = Call::Consumer { stream, consumer, call: ConsumerCall::Pause };
+        let paused = self.propose_pause(stream, consumer, request, cx);
+        let nothing = Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 };
+        self.respond_with(&call, request, paused, nothing, cx);
+    }
+
+    fn propose_pause(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<Paused, ApiError> {
+        request.admit(cx)?;
+        let body: PauseRequest = request.read_optional(&shapes::CONSUMER_PAUSE_REQUEST, cx)?;
+        let old = self.planned_consumer(&request.account, stream, consumer)?;
+        if let Some(reason) = old.consumer.unsupported() {
+            return Err(ErrorKind::ConsumerOfflineReason.with(reason));
+        }
+        let mut config = old.consumer.config.clone();
+        config.pause_until =
+            body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
+        let level = config.required_api_level();
+        level::set_required(&mut config.metadata, level);
+        let until = config.pause_until.map(DateTime::to_timestamp);
+        let left = until.map_or(Duration::ZERO, |until| until.saturating_since(cx.now));
+        let paused = Paused {
+            paused: !left.is_zero(),
+            pause_until: config.pause_until.unwrap_or(DateTime::ZERO),
+            pause_remaining: i64::try_from(left.as_nanos()).unwrap_or(i64::MAX),
+        };
+        let new = ConsumerAssignment { consumer: Proposed::new(config), ..old };
+        self.propose(Op::AssignConsumer(new), cx);
+        Ok(paused)
+    }
+
+    /// `CONSUMER.PEER.EVACUATE`: one replica moves to another peer of the stream.
+    pub(crate) fn evacuate_consumer(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), ApiError> {
+        request.admit(cx)?;
+        let parent = self.planned_stream(&request.account, stream)?;
+        let old = self.planned_consumer(&request.account, stream, consumer)?;
+        let peer = Some(read_peer(&old.group, request, cx)?);
+        let replicas = consumer_replicas(&old.consumer.config, &parent.stream.config);
+        let group =
+            self.plan_without_loads(|p| p.resize_consumer(&parent, &old.group, replicas, peer));
+        let group = group.map_err(|_| ErrorKind::PeerRemap)?;
+        self.propose_consumer_change(ConsumerAssignment { group, ..old }, cx);
+        self.reply_success(call, request, Ok(()), cx);
+        Ok(())
+    }
+}
+
+/// Refuses a source that has read an earlier stream of this name, so that it starts over.
+fn check_identity(stream: &StreamAssignment, request: &Request<'_>) -> Result<(), ApiError> {
+    let identity = names::identity(stream.created.to_timestamp());
+    match headers::value(&request.message.header, headers::STREAM_IDENTITY) {
+        Some(meant) if !meant.is_empty() && meant != identity.as_bytes() => {
+            Err(ErrorKind::ConsumerStreamIdentityMismatch.with(identity))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether an update changes a deliver subject that still has interest. Sourcing consumers are exempt: the former
+/// leader of a mirror or source may still be subscribed, and must not block its successor.
+fn takes_away_deliveries(
+    old: &ConsumerAssignment,
+    new: &ConsumerConfig,
+    cx: &ClusterContext<'_>,
+) -> bool {
+    let subject = &old.consumer.config.deliver_subject;
+    *subject != new.deliver_subject
+        && !new.sourcing
+        && cx.out.has_interest(old.account(), subject.as_bytes())
+}
+
+/// Adds the request's subject and reply subject to the assignment, so that the consumer's leader can answer.
+fn requested_by(assignment: ConsumerAssignment, request: &Request<'_>) -> ConsumerAssignment {
+    ConsumerAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
+}

@@ -1,0 +1,440 @@
+//! List responses for streams and consumers, whose states are spread over the servers.
+//!
+//! The meta leader knows which assets exist, and asks each asset's leader for its info. Assets whose info does not
+//! arrive in time are listed as missing.
+
+use super::router::{Request, RequestInfo};
+use crate::meta::convergence::Asset;
+use crate::raft::Time;
+use crate::shard::control::asset;
+use crate::shard::{ClusterContext, ClusterState};
+use bytes::Bytes;
+use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::limits::check_list_filter;
+use jetstream::api::requests::PageRequest;
+use jetstream::api::responses::{
+    ClusterInfo, ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Response,
+    StreamNames,
+};
+use jetstream::api::shapes;
+use jetstream::api::subjects::{Call, StreamCall};
+use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing};
+use jetstream::types::StreamState;
+use jetstream::util::random::Random;
+use jetstream::util::time::Timestamp;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use sublist::subject::subjects_collide;
+
+/// How long a list waits for replies.
+const TIMEOUT: Time = Time::from_secs(4);
+/// The maximum number of lists that wait for replies; further lists are sent at once, incomplete.
+const MAX_LISTS: usize = 1_024;
+/// The bytes of configurations that the lists of one account may wait for; further lists are refused.
+const MAX_ACCOUNT_BYTES: usize = 16 << 20;
+/// A list counts at least this much, so that an account has at most a quarter of [`MAX_LISTS`].
+const MIN_LIST_BYTES: usize = 4 * MAX_ACCOUNT_BYTES / MAX_LISTS;
+
+/// A list that waits for replies.
+struct Pending {
+    request: Incoming,
+    client: Value,
+    /// Why assets do not run on servers of this version.
+    offline: BTreeMap<String, String>,
+    /// Assets whose peers are all offline; they are listed as they are assigned.
+    unreachable: Vec<String>,
+    kind: String,
+    /// `streams` or `consumers`.
+    assets: &'static str,
+    page: Page,
+    /// The info received so far, by asset name.
+    found: BTreeMap<String, Option<Bytes>>,
+    missing: usize,
+    until: Time,
+    /// Its part of [`MAX_ACCOUNT_BYTES`].
+    bytes: usize,
+    account: String,
+}
+
+/// All lists that wait for replies.
+pub(crate) struct Lists {
+    prefix: String,
+    subject: String,
+    last: u64,
+    pending: BTreeMap<u64, Pending>,
+}
+
+/// The fields of a reply that name its asset.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Named {
+    config: Config,
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Config {
+    name: String,
+}
+
+impl Lists {
+    pub fn new(random: &mut Random) -> Lists {
+        let mut prefix = "$JSC.R.".to_owned();
+        random.append_name(8, &mut prefix);
+        prefix.push('.');
+        let subject = format!("{prefix}*");
+        Lists { prefix, subject, last: 0, pending: BTreeMap::new() }
+    }
+
+    /// The subject of all answers.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// A subject for replies that belong to no list.
+    pub fn new_inbox(&mut self) -> String {
+        self.last += 1;
+        format!("{}{}", self.prefix, self.last)
+    }
+
+    pub fn is_for(&self, subject: &str) -> bool {
+        subject.starts_with(&self.prefix)
+    }
+
+    fn check_room(&self, account: &str) -> Result<(), ApiError> {
+        let own = self.pending.values().filter(|list| list.account == account);
+        if own.map(|list| list.bytes).sum::<usize>() >= MAX_ACCOUNT_BYTES {
+            let reason = "the account has too many lists in progress";
+            return Err(ErrorKind::StreamTooManyRequests.because(reason));
+        }
+        Ok(())
+    }
+
+    pub fn deadline(&self) -> Option<Time> {
+        self.pending.values().map(|list| list.until).min()
+    }
+}
+
+impl ClusterState {
+    /// The names of the streams that a request asks for, sorted.
+    fn stream_names(
+        &self,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(Vec<String>, PageRequest), ApiError> {
+        request.admit(cx)?;
+        let requested: PageRequest = request.read_optional(&shapes::STREAM_NAMES_REQUEST, cx)?;
+        check_list_filter(&requested.subject)?;
+        let collides =
+            |own: &String| subjects_collide(own.as_bytes(), requested.subject.as_bytes());
+        let streams = self.meta.assignments().streams(&request.account);
+        let configs = streams.map(|stream| &stream.assignment.stream.config);
+        let wanted = configs
+            .filter(|config| requested.subject.is_empty() || config.subjects.iter().any(collides));
+        Ok((wanted.map(|config| config.name.clone()).collect(), requested))
+    }
+
+    /// The names of a stream's consumers, sorted, if the stream exists.
+    fn consumer_names(
+        &self,
+        stream: &str,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(Option<Vec<String>>, PageRequest), ApiError> {
+        request.admit(cx)?;
+        let requested = request.read_optional(&shapes::CONSUMERS_REQUEST, cx)?;
+        let found = self.meta.assignments().stream(&request.account, stream);
+        Ok((found.map(|found| found.consumers.keys().cloned().collect()), requested))
+    }
+
+    pub(crate) fn name_streams(&self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+        let names = self.stream_names(request, cx).map(|(names, requested)| {
+            let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
+            StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) }
+        });
+        self.respond_with(&Call::StreamNames, request, names, StreamNames::default(), cx);
+    }
+
+    pub(crate) fn name_consumers(
+        &self,
+        stream: &str,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let names = self.consumer_names(stream, request, cx).and_then(|(names, requested)| {
+            let names = names.ok_or(ErrorKind::StreamNotFound)?;
+            let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
+            Ok(ConsumerNames { page, consumers: part.to_vec() })
+        });
+        let call = Call::Stream { stream, call: StreamCall::ConsumerNames };
+        self.respond_with(&call, request, names, ConsumerNames::default(), cx);
+    }
+
+    pub(crate) fn list_streams(&mut self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+        let named = self.stream_names(request, cx);
+        let asset = |name: &str| asset(&request.account, name, None);
+        self.list(Call::StreamList, "streams", named, request, &asset, cx);
+    }
+
+    pub(crate) fn list_consumers(
+        &mut self,
+        stream: &str,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let named = self.consumer_names(stream, request, cx);
+        let named = named.map(|(names, requested)| (names.unwrap_or_default(), requested));
+        let asset = |name: &str| asset(&request.account, stream, Some(name));
+        let call = Call::Stream { stream, call: StreamCall::ConsumerList };
+        self.list(call, "consumers", named, request, &asset, cx);
+    }
+
+    fn list(
+        &mut self,
+        call: Call<'_>,
+        assets: &'static str,
+        named: Result<(Vec<String>, PageRequest), ApiError>,
+        request: &Request<'_>,
+        asset: &dyn Fn(&str) -> Asset,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let (names, requested) = match self.lists.check_room(&request.account).and(named) {
+            Ok(named) => named,
+            Err(error) => {
+                let empty: List<EmptyBody> = List::empty(assets);
+                return self.respond_with(&call, request, Err(error), empty, cx);
+            }
+        };
+        let (mut page, part) = Page::of(&names, requested.offset, LIST_LIMIT);
+        if part.is_empty() {
+            page.total = 0;
+        }
+        let (assignments, account) = (self.meta.assignments(), &request.account);
+        let bytes = if let Call::Stream { stream, .. } = call {
+            let found = part.iter().filter_map(|name| assignments.consumer(account, stream, name));
+            page.fit(found.map(|found| &found.consumer.config))
+        } else {
+            let found = part.iter().filter_map(|name| assignments.stream(account, name));
+            page.fit(found.map(|found| &found.assignment.stream.config))
+        };
+        let part = part.get(..page.limit).unwrap_or(part);
+        self.lists.last += 1;
+        let id = self.lists.last;
+        let mut list = Pending {
+            request: request.message.clone(),
+            client: request.info.clone(),
+            offline: BTreeMap::new(),
+            unreachable: Vec::new(),
+            kind: call.response_type(),
+            assets,
+            page,
+            found: BTreeMap::new(),
+            missing: 0,
+            until: cx.time + TIMEOUT,
+            bytes: bytes.max(MIN_LIST_BYTES),
+            account: request.account.clone(),
+        };
+        let inbox = format!("{}{id}", self.lists.prefix);
+        let system = self.settings.system_account.clone();
+        for name in part {
+            let asset = asset(name);
+            if let Some(reason) = self.offline_reason(&asset) {
+                list.offline.insert(name.clone(), reason);
+                list.found.insert(name.clone(), None);
+                continue;
+            }
+            let mut known = None;
+            if self.check_available(&asset).is_err() {
+                list.unreachable.push(name.clone());
+                known = self.assigned_info(&asset, cx.now).map(Bytes::from);
+            }
+            if known.is_none() {
+                list.missing += 1;
+                let Asset { account, stream, consumer } = &asset;
+                let subject = match consumer {
+                    None => format!("$JSC.SI.{account}.{stream}"),
+                    Some(name) => format!("$JSC.CI.{account}.{stream}.{name}"),
+                };
+                let message = Outgoing {
+                    reply: inbox.as_bytes(),
+                    ..Outgoing::plain(subject.as_bytes(), b"")
+                };
+                cx.out.send(&system, ClientId::API, message);
+            }
+            list.found.insert(name.clone(), known);
+        }
+        if list.missing == 0 || self.lists.pending.len() >= MAX_LISTS {
+            return self.end_list(list, cx);
+        }
+        self.lists.pending.insert(id, list);
+    }
+
+    fn offline_reason(&self, asset: &Asset) -> Option<String> {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
+        match &asset.consumer {
+            None => stream.offline_reason(),
+            Some(name) => stream.consumer_offline_reason(stream.consumers.get(name)?),
+        }
+    }
+
+    /// The info of an asset that no server can answer for: its assignment, and no state.
+    fn assigned_info(&self, asset: &Asset, now: Timestamp) -> Option<Vec<u8>> {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
+        let (mut info, group) = match &asset.consumer {
+            None => {
+                let state = StreamState {
+                    consumers: stream.consumers.len() as u64,
+                    ..StreamState::default()
+                };
+                let found = &stream.assignment;
+                (
+                    json!({ "config": found.stream.config, "created": found.created, "state": state }),
+                    &found.group,
+                )
+            }
+            Some(name) => {
+                let found = stream.consumers.get(name)?;
+                let start = json!({ "consumer_seq": 0, "stream_seq": 0 });
+                let info = json!({
+                    "stream_name": asset.stream, "name": name, "created": found.created,
+                    "config": found.consumer.config, "delivered": start, "ack_floor": start,
+                    "num_ack_pending": 0, "num_redelivered": 0, "num_waiting": 0, "num_pending": 0,
+                });
+                (info, &found.group)
+            }
+        };
+        info["ts"] = json!(now);
+        info["cluster"] = json!(ClusterInfo {
+            name: group.cluster.clone(),
+            raft_group: group.name.clone(),
+            replicas: group.peers.iter().map(|peer| self.peer_info(*peer)).collect(),
+            ..ClusterInfo::default()
+        });
+        Some(info.to_string().into_bytes())
+    }
+
+    /// The info of an asset, if this server leads it or its stream has no leader.
+    fn info_of(&mut self, asset: &Asset, cx: &mut ClusterContext<'_>) -> Option<Vec<u8>> {
+        let stands_in = asset.consumer.is_none() && self.is_leaderless_member(asset, cx);
+        if !self.serves_reads(asset, cx) && !stands_in {
+            return None;
+        }
+        self.show_asset(asset, None, cx);
+        let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
+        match &asset.consumer {
+            None => cx.engine.listed_stream(stream, cx.now),
+            Some(name) => {
+                let id = cx.engine.hosted_consumer(stream, name)?;
+                cx.engine.listed_consumer(id, cx.now, cx.out)
+            }
+        }
+    }
+
+    /// Answers the meta leader's request for an asset's info, which it needs for a list.
+    pub(crate) fn info_requested(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let asset = match *subject.split('.').collect::<Vec<_>>() {
+            ["$JSC", "SI", account, stream] => asset(account, stream, None),
+            ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
+            _ => return,
+        };
+        if let Some(json) = self.info_of(&asset, cx) {
+            self.send_response(&message.reply, &json, cx);
+        }
+    }
+
+    /// Adds a received answer to its list.
+    pub(crate) fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
+        let number = message.subject.strip_prefix(self.lists.prefix.as_bytes());
+        let number = number.and_then(|number| std::str::from_utf8(number).ok()?.parse().ok());
+        let Some(id) = number else { return };
+        let Some(list) = self.lists.pending.get_mut(&id) else { return };
+        let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
+        let name = if list.assets == "streams" { &named.config.name } else { &named.name };
+        if let Some(found @ None) =
+            list.found.get_mut(name).filter(|_| !list.offline.contains_key(name))
+        {
+            *found = Some(message.payload.clone());
+            list.missing -= 1;
+            if list.missing == 0
+                && let Some(list) = self.lists.pending.remove(&id)
+            {
+                self.end_list(list, cx);
+            }
+        }
+    }
+
+    pub(crate) fn tick_lists(&mut self, cx: &mut ClusterContext<'_>) {
+        while let Some((id, _)) = self.lists.pending.iter().find(|(_, list)| list.until <= cx.time)
+        {
+            let id = *id;
+            if let Some(list) = self.lists.pending.remove(&id) {
+                let what = if list.assets == "streams" { "stream" } else { "consumer" };
+                let text =
+                    format!("Did not receive all {what} info results for {:?}", list.account);
+                cx.out.log(Level::Warn, &text);
+                self.end_list(list, cx);
+            }
+        }
+    }
+
+    fn end_list(&mut self, list: Pending, cx: &mut ClusterContext<'_>) {
+        let Pending {
+            request,
+            client,
+            kind,
+            assets,
+            page,
+            found,
+            offline,
+            unreachable,
+            account,
+            ..
+        } = list;
+        let is_missing =
+            |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
+        let missing: Vec<String> = found.iter().filter_map(is_missing).chain(unreachable).collect();
+        let empty: List<EmptyBody> = List::empty(assets);
+        let json = Response { kind, error: None, body: List { page, missing, offline, ..empty } }
+            .to_json();
+        let found: Vec<Bytes> = found.into_values().flatten().collect();
+        let json = with_assets(&json, assets, &found);
+        self.send_response(&request.reply, &json, cx);
+        let replied = CompletedRequest {
+            account: &account,
+            subject: &String::from_utf8_lossy(&request.subject),
+            request: &request.payload,
+            response: &json,
+            is_error: false,
+            requester: &RequestInfo(&client),
+        };
+        cx.engine.record_response(&replied, cx.now, cx.out);
+    }
+}
+
+/// Splices the assets' JSON into an empty list response.
+fn with_assets(json: &[u8], name: &str, assets: &[Bytes]) -> Vec<u8> {
+    let place = format!("\"{name}\":[");
+    let at = json.windows(place.len()).position(|part| part == place.as_bytes());
+    let Some(at) = at else { return json.to_vec() };
+    let (before, after) = json.split_at(at + place.len());
+    [before, &assets.join(&b","[..]), after].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn assets_stand_in_their_list() {
+        let assets = [Bytes::from_static(b"{\"a\":1}"), Bytes::from_static(b"{}")];
+        let json = with_assets(b"{\"total\":2,\"streams\":[]}", "streams", &assets);
+        assert_eq!(json, b"{\"total\":2,\"streams\":[{\"a\":1},{}]}");
+    }
+}

@@ -1,0 +1,10 @@
+//! The JetStream API of a cluster: which server serves a request, and how.
+
+pub(crate) mod admin;
+pub(crate) mod consumer;
+pub(crate) mod large_requests;
+pub(crate) mod lists;
+pub(crate) mod relay;
+pub(crate) mod remote_consumers;
+pub(crate) mod router;
+pub(crate) mod stream;

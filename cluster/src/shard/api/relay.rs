@@ -1,0 +1,204 @@
+//! Relays local clients' requests to the other servers, and the replies back.
+//!
+//! Requests go out in the system account, with a header that identifies the client and a reply subject of this server.
+//! The relay forwards answers on that subject to the client.
+//!
+//! The reply to a creation travels in the system account and the interest of the new stream or consumer in the
+//! client's, over another connection. The reply waits here for that interest, or the client's first publish would
+//! find no responders.
+
+use crate::raft::Time;
+use crate::shard::Settings;
+use bytes::Bytes;
+use jetstream::api::subjects::PREFIX;
+use jetstream::headers;
+use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
+use jetstream::util::random::Random;
+use serde_json::Value;
+use std::collections::{BTreeMap, VecDeque};
+
+/// How long the relay waits for a reply. Some arrive only when a restore or a move is done.
+const TIMEOUT: Time = Time::from_secs(120);
+/// The maximum number of requests that wait for replies; beyond that the oldest is dropped.
+const MAX_WAITING: usize = 65_536;
+
+/// The longest that a reply waits for interest, and how often the relay checks.
+const INTEREST_WAIT: (Time, Time) = (Time::from_millis(100), Time::from_millis(1));
+
+/// A client that waits for a reply.
+#[derive(Clone)]
+struct Waiting {
+    account: String,
+    reply: Bytes,
+    /// See [`creates`].
+    creates: bool,
+}
+
+/// A reply that waits for interest in `subject`.
+struct Held {
+    client: Waiting,
+    response: Incoming,
+    subject: String,
+    until: Time,
+}
+
+/// The relayed requests that wait for replies, and the replies that wait for interest.
+pub(crate) struct Relay {
+    /// The prefix of the relay's reply subjects.
+    prefix: String,
+    subject: String,
+    last: u64,
+    waiting: BTreeMap<u64, Waiting>,
+    held: Vec<Held>,
+    next_look: Time,
+    /// When each request was sent.
+    sent: VecDeque<(Time, u64)>,
+}
+
+impl Relay {
+    pub fn new(settings: &Settings, random: &mut Random) -> Relay {
+        let hash = crate::meta::nodes::peer_id(&settings.server_id);
+        let mut prefix = format!("_R_.{hash}");
+        random.append_name(8, &mut prefix);
+        prefix.push('.');
+        let subject = format!("{prefix}*");
+        Relay {
+            prefix,
+            subject,
+            last: 0,
+            waiting: BTreeMap::new(),
+            held: Vec::new(),
+            next_look: Time::ZERO,
+            sent: VecDeque::new(),
+        }
+    }
+
+    /// The subject of all answers.
+    pub fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// Registers a client's request, and returns the reply subject to relay it with.
+    pub fn expect(&mut self, account: &str, request: &Incoming, now: Time) -> Bytes {
+        if request.reply.is_empty() {
+            return Bytes::new();
+        }
+        self.last += 1;
+        let creates = creates(&request.subject);
+        let (account, reply) = (account.to_owned(), request.reply.clone());
+        self.waiting.insert(self.last, Waiting { account, reply, creates });
+        self.sent.push_back((now, self.last));
+        if self.sent.len() > MAX_WAITING
+            && let Some((_, oldest)) = self.sent.pop_front()
+        {
+            self.waiting.remove(&oldest);
+        }
+        format!("{}{}", self.prefix, self.last).into()
+    }
+
+    /// Forwards a reply to its client; `false` if the message is not for the relay.
+    pub fn forward_reply(&mut self, response: &Incoming, now: Time, out: &mut dyn Host) -> bool {
+        let Some(number) = response.subject.strip_prefix(self.prefix.as_bytes()) else {
+            return false;
+        };
+        let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok());
+        let Some(client) = number.and_then(|number| self.waiting.get(&number)) else { return true };
+        let subject = client.creates.then(|| first_subject(&response.payload)).flatten();
+        match subject.filter(|subject| !out.has_interest(&client.account, subject.as_bytes())) {
+            Some(subject) => {
+                let (client, response) = (client.clone(), response.clone());
+                self.held.push(Held { client, response, subject, until: now + INTEREST_WAIT.0 });
+                self.next_look = now + INTEREST_WAIT.1;
+            }
+            None => deliver(client, response, out),
+        }
+        true
+    }
+
+    /// When [`Relay::tick`] must next check the held replies.
+    pub fn deadline(&self) -> Option<Time> {
+        (!self.held.is_empty()).then_some(self.next_look)
+    }
+
+    /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired requests.
+    pub fn tick(&mut self, now: Time, out: &mut dyn Host) {
+        self.next_look = now + INTEREST_WAIT.1;
+        self.held.retain(|Held { client, response, subject, until }| {
+            let waits = now < *until && !out.has_interest(&client.account, subject.as_bytes());
+            if !waits {
+                deliver(client, response, out);
+            }
+            waits
+        });
+        while let Some((sent, number)) = self.sent.front().copied()
+            && sent + TIMEOUT < now
+        {
+            self.sent.pop_front();
+            self.waiting.remove(&number);
+        }
+    }
+}
+
+/// A request as other servers receive it; `client` identifies the requester.
+pub(crate) fn outbound(message: Incoming, reply: Bytes, client: &serde_json::Value) -> Incoming {
+    let mut header = parser::headers::select(&message.header, &headers::RELAYED_TO_SYSTEM);
+    headers::append(&mut header, headers::REQUEST_INFO, &client.to_string());
+    Incoming { header: header.into(), reply, ..message }
+}
+
+/// Sends a request to all other servers.
+pub(crate) fn publish(system: &str, message: &Incoming, out: &mut dyn Host) {
+    let Incoming { subject, reply, header, payload } = message;
+    let message = Outgoing { reply, header, ..Outgoing::plain(subject, payload) };
+    out.send(system, ClientId::API, message);
+}
+
+fn deliver(client: &Waiting, response: &Incoming, out: &mut dyn Host) {
+    let message = Outgoing::plain(&client.reply, &response.payload);
+    out.send(&client.account, ClientId::API, Outgoing { header: &response.header, ..message });
+}
+
+/// Whether a request makes a server subscribe: it creates or updates a stream or consumer, or starts a restore.
+fn creates(subject: &[u8]) -> bool {
+    let verbs = [
+        "STREAM.CREATE.",
+        "STREAM.UPDATE.",
+        "STREAM.RESTORE.",
+        "CONSUMER.CREATE.",
+        "CONSUMER.DURABLE.",
+    ];
+    let call = subject.strip_prefix(PREFIX.as_bytes()).unwrap_or_default();
+    verbs.iter().any(|verb| call.starts_with(verb.as_bytes()))
+}
+
+/// A subject that the client may publish to as soon as it has the reply to such a request.
+fn first_subject(info: &[u8]) -> Option<String> {
+    let info: Value = serde_json::from_slice(info).ok()?;
+    if let Some(chunks) = info.get("deliver_subject").and_then(Value::as_str) {
+        return Some(chunks.to_owned());
+    }
+    let config = info.get("config")?;
+    if let Some(stream) = info.get("stream_name").and_then(Value::as_str) {
+        let name =
+            info.get("name")?.as_str().filter(|_| config.get("deliver_subject").is_none())?;
+        return Some(format!("{PREFIX}CONSUMER.MSG.NEXT.{stream}.{name}"));
+    }
+    // The leader subscribes to the subjects in their order.
+    let subject = config.get("subjects")?.as_array()?.last()?.as_str()?;
+    let literal = |token| if matches!(token, "*" | ">") { "_" } else { token };
+    Some(subject.split('.').map(literal).collect::<Vec<_>>().join("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jetstream::api::responses::RestoreStarted;
+
+    #[test]
+    fn the_answer_to_a_restore_waits_for_interest_in_its_chunks() {
+        let chunks = "$JS.SNAPSHOT.RESTORE.S.x";
+        let response = serde_json::to_vec(&RestoreStarted { deliver_subject: chunks.to_owned() });
+        assert!(creates(b"$JS.API.STREAM.RESTORE.S") && !creates(b"$JS.API.STREAM.INFO.S"));
+        assert_eq!(first_subject(&response.expect("JSON")).as_deref(), Some(chunks));
+    }
+}

@@ -1,0 +1,88 @@
+//! The consumers that a backup must fetch, because the stream's leader does not have their state.
+//!
+//! Their leaders are asked for their info, which Go servers answer too. An info does not say which
+//! messages are pending, so a consumer that has any is backed up at its ack floor.
+
+use crate::meta::assignment::ConsumerAssignment;
+use crate::raft::Time;
+use jetstream::backup::ConsumerBackup;
+use jetstream::consumer::store::state::ConsumerState;
+use jetstream::shard::{ClientId, Host, Outgoing};
+use jetstream::types::SequencePair;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+
+/// How often open requests are repeated: a consumer may be between two leaders.
+const REPEAT_INTERVAL: Time = Time::from_millis(250);
+/// The most open requests of one backup.
+const MAX_REQUESTS: usize = 512;
+
+/// The states that one backup has fetched. Invariant: each was read after the backup was requested.
+pub(crate) struct RemoteConsumers {
+    inbox: String,
+    states: BTreeMap<String, ConsumerState>,
+    open_requests: usize,
+    repeat_at: Time,
+}
+
+#[derive(Deserialize)]
+struct Info {
+    name: String,
+    delivered: SequencePair,
+    ack_floor: SequencePair,
+    num_ack_pending: u64,
+}
+
+impl RemoteConsumers {
+    /// `inbox` is a subject of the system account that no other backup uses.
+    pub fn new(inbox: String) -> RemoteConsumers {
+        RemoteConsumers { inbox, states: BTreeMap::new(), open_requests: 0, repeat_at: Time::ZERO }
+    }
+
+    /// Whether [`RemoteConsumers::collect`] should be called again.
+    pub fn is_due(&self, now: Time) -> bool {
+        self.open_requests == 0 || self.repeat_at <= now
+    }
+
+    /// Takes in a reply, if it is for this backup.
+    pub fn received(&mut self, subject: &str, json: &[u8]) {
+        if subject == self.inbox
+            && let Ok(Info { name, delivered, ack_floor, num_ack_pending }) =
+                serde_json::from_slice(json)
+        {
+            let delivered = if num_ack_pending == 0 { delivered } else { ack_floor };
+            let state = ConsumerState { delivered, ack_floor, ..ConsumerState::default() };
+            self.states.insert(name, state);
+            self.open_requests = self.open_requests.saturating_sub(1);
+        }
+    }
+
+    /// Returns all `wanted` consumers, or else requests the missing ones and names the first.
+    pub fn collect(
+        &mut self,
+        wanted: &[&ConsumerAssignment],
+        system_account: &str,
+        now: Time,
+        out: &mut dyn Host,
+    ) -> Result<Vec<ConsumerBackup>, String> {
+        (self.open_requests, self.repeat_at) = (0, now + REPEAT_INTERVAL);
+        let missing = wanted.iter().filter(|consumer| !self.states.contains_key(&consumer.name));
+        for consumer in missing.take(MAX_REQUESTS) {
+            let subject =
+                format!("$JSC.CI.{}.{}.{}", consumer.account(), consumer.stream, consumer.name);
+            let request = Outgoing::plain(subject.as_bytes(), b"");
+            out.send(
+                system_account,
+                ClientId::API,
+                Outgoing { reply: self.inbox.as_bytes(), ..request },
+            );
+            self.open_requests += 1;
+        }
+        let backup = |consumer: &&ConsumerAssignment| {
+            let (name, config) = (consumer.name.clone(), consumer.consumer.config.clone());
+            let Some(state) = self.states.get(&name).cloned() else { return Err(name) };
+            Ok(ConsumerBackup { name, created: Some(consumer.created), config, state })
+        };
+        wanted.iter().map(backup).collect()
+    }
+}

@@ -1,0 +1,800 @@
+//! Which server answers which request to the API.
+//!
+//! Every server receives every request. The meta leader answers which assets exist, and plans changes; the leader of a
+//! stream or consumer answers for its state. A change that the meta leader has proposed is answered by the server that
+//! carries it out.
+//!
+//! Within a server, the meta shard receives the requests. It forwards those for a stream's or consumer's leader to the
+//! stream's shard. That sends back what it cannot answer, if this server is the meta leader.
+
+use super::relay;
+use super::remote_consumers::RemoteConsumers;
+use crate::meta::Assignments;
+use crate::meta::assignment::Requester;
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::meta::op::Op;
+use crate::raft::Time;
+use crate::shard::control::asset;
+use crate::shard::exchange::META_SHARD;
+use crate::shard::{ClusterContext, ClusterState};
+use bytes::Bytes;
+use jetstream::api::decode::{Object, looks_like_json};
+use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::requests::SnapshotRequest;
+use jetstream::api::responses::{EmptyBody, Response, Success};
+use jetstream::api::shapes;
+use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
+use jetstream::config::RetentionPolicy;
+use jetstream::headers;
+use jetstream::shard::{
+    ClientId, CompletedRequest, Incoming, Outgoing, Requester as Sender, Target,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// How long a request waits for the claims of its account, or for a leader.
+const REQUEST_WAIT: Time = Time::from_secs(2);
+/// The maximum number of requests that wait; further ones are served at once.
+const MAX_WAITING: usize = 1_024;
+
+/// A request from a client of this server or of another one.
+pub(crate) struct Request<'a> {
+    /// The account whose streams the request addresses.
+    pub account: String,
+    pub subject: &'a str,
+    pub message: &'a Incoming,
+    pub client: Requester,
+    /// The header `Nats-Request-Info`, from which `client` was read.
+    pub info: Value,
+}
+
+/// What a request waits for.
+enum Awaited {
+    /// This server has loaded the account.
+    Account(String),
+    /// This server leads the stream or consumer, and hears from its quorum.
+    Lead(Asset),
+    /// Other servers have sent the consumers for a backup of the stream.
+    Consumers(Asset, RemoteConsumers),
+}
+
+/// A request that this server cannot serve yet.
+pub(crate) struct WaitingRequest {
+    awaited: Awaited,
+    message: Incoming,
+    info: Value,
+    until: Time,
+}
+
+impl WaitingRequest {
+    /// Takes in a reply from another server, if this request waits for it.
+    pub fn received(&mut self, subject: &str, json: &[u8]) {
+        if let Awaited::Consumers(_, remote) = &mut self.awaited {
+            remote.received(subject, json);
+        }
+    }
+}
+
+/// The client of a request, as the header `Nats-Request-Info` describes it.
+pub(crate) struct RequestInfo<'a>(pub &'a Value);
+
+impl Sender for RequestInfo<'_> {
+    fn info(&self) -> Value {
+        let mut info = self.0.clone();
+        if let Some(members) = info.as_object_mut() {
+            members.remove("jwt");
+            members.remove("alts");
+        }
+        info
+    }
+}
+
+impl<'a> Request<'a> {
+    fn new(message: &'a Incoming, info: Value) -> Option<Request<'a>> {
+        let subject = std::str::from_utf8(&message.subject).ok()?;
+        let client = Requester::decode(info.to_string().as_bytes()).ok()?;
+        Some(Request { account: client.owner().to_owned(), subject, message, client, info })
+    }
+
+    /// The reply subject, as assignments carry it.
+    pub fn reply(&self) -> String {
+        String::from_utf8_lossy(&self.message.reply).into_owned()
+    }
+
+    /// Checks the API level that the request requires, and that its account may use JetStream.
+    pub fn admit(&self, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
+        cx.engine.admit_request(&self.account, &self.message.header)
+    }
+
+    /// The same for a request that must have no body.
+    pub fn admit_empty(&self, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
+        self.admit(cx)?;
+        let body = self.message.payload.trim_ascii();
+        if body.is_empty() || body == b"{}" {
+            Ok(())
+        } else {
+            Err(ErrorKind::NotEmptyRequest.into())
+        }
+    }
+
+    /// Decodes the body.
+    pub fn read<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<T, ApiError> {
+        cx.engine.read_request(self.subject, &self.message.payload, shape, cx.out)
+    }
+
+    /// Decodes a body that may be missing.
+    pub fn read_optional<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<T, ApiError> {
+        if looks_like_json(&self.message.payload) { self.read(shape, cx) } else { Ok(T::default()) }
+    }
+
+    /// Decodes a body that must be there.
+    pub fn read_required<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<T, ApiError> {
+        if self.message.payload.trim_ascii().is_empty() {
+            return Err(ErrorKind::BadRequest.into());
+        }
+        self.read(shape, cx)
+    }
+}
+
+/// The header in which the client's server says who is asking.
+fn request_info(message: &Incoming) -> Option<Value> {
+    serde_json::from_slice(headers::value(&message.header, headers::REQUEST_INFO)?).ok()
+}
+
+/// Whether a message without `Nats-Request-Info` is the request of a user of the system account.
+///
+/// Go servers send those without an identity. Whatever else can appear in that account differs in its
+/// reply subject: traces, events and replies have none, and a request of another account has one that
+/// no client may use.
+fn is_from_system_user(message: &Incoming) -> bool {
+    let reply = &message.reply;
+    !(reply.is_empty() || reply.starts_with(b"_R_.") || reply.starts_with(b"$JS.ACK."))
+}
+
+/// The stream or consumer whose leader answers a call. For the creation of a consumer see [`ClusterState::is_direct`].
+fn asset_of(call: &Call<'_>, account: &str) -> Option<Asset> {
+    match *call {
+        Call::Stream {
+            stream,
+            call:
+                StreamCall::Info
+                | StreamCall::Purge
+                | StreamCall::MessageGet
+                | StreamCall::MessageDelete
+                | StreamCall::LeaderStepdown
+                | StreamCall::Snapshot,
+        }
+        | Call::ConsumerCreate { stream } => Some(asset(account, stream, None)),
+        Call::Consumer {
+            stream,
+            consumer,
+            call: ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown,
+        } => Some(asset(account, stream, Some(consumer))),
+        _ => None,
+    }
+}
+
+/// Whether a leader replies to a call from its own state. Other calls need a commit, which proves
+/// that it still leads.
+fn is_read(call: &Call<'_>) -> bool {
+    match call {
+        Call::AccountInfo | Call::StreamNames | Call::StreamList => true,
+        Call::Stream { call, .. } => matches!(
+            call,
+            StreamCall::Info
+                | StreamCall::MessageGet
+                | StreamCall::Snapshot
+                | StreamCall::ConsumerNames
+                | StreamCall::ConsumerList
+        ),
+        Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info),
+        _ => false,
+    }
+}
+
+/// The consumer that a request asks to reset, if it is such a request.
+fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
+    let (stream, consumer) =
+        request.subject.strip_prefix("$JS.API.CONSUMER.RESET.")?.split_once('.')?;
+    Some(asset(&request.account, stream, Some(consumer)))
+}
+
+impl ClusterState {
+    /// Handles an API request from a local client or from another server.
+    pub(crate) fn request(
+        &mut self,
+        account: &str,
+        message: Incoming,
+        sender: &dyn Sender,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if account != self.settings.system_account {
+            return self.relay_request(account, message, sender, cx);
+        }
+        let is_administration = std::str::from_utf8(&message.subject).is_ok_and(is_for_cluster);
+        match request_info(&message) {
+            Some(info) => self.serve(&message, info, true, cx),
+            None if is_administration && !is_from_system_user(&message) => {
+                cx.out.warn_rate_limited(
+                    "Ignored a JetStream administration request without a reply subject of a system user",
+                );
+            }
+            None if is_administration => {
+                self.serve(&message, serde_json::json!({ "acc": account }), false, cx);
+            }
+            // The system account has no streams; one server says so.
+            None if self.meta.leads.is_some() => {
+                cx.engine.received(Target::Api, account, message, sender, cx.now, cx.out);
+            }
+            None => {}
+        }
+    }
+
+    /// Sends the request of a local client to all servers, this one included.
+    fn relay_request(
+        &mut self,
+        account: &str,
+        message: Incoming,
+        sender: &dyn Sender,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let mut members = match sender.info() {
+            Value::Object(members) => members,
+            _ => serde_json::Map::new(),
+        };
+        members.remove("svc");
+        if *members.entry("acc").or_insert_with(|| account.into()) != *account {
+            // The client's account imports the API of this one.
+            members.insert("svc".to_owned(), account.into());
+        }
+        let own = &self.settings.cluster;
+        members.insert("cluster".to_owned(), own.clone().into());
+        let mut alternates = self.nodes.clusters();
+        alternates.retain(|cluster| cluster != own);
+        if !alternates.is_empty() {
+            // Clusters without a gateway connection, such as those of leafnodes, come last.
+            let nearest = cx.out.nearest_clusters();
+            let distance = |cluster: &String| nearest.iter().position(|other| other == cluster);
+            alternates.sort_by_key(|cluster| distance(cluster).unwrap_or(usize::MAX));
+            members.insert("alts".to_owned(), alternates.into());
+        }
+        let info = Value::Object(members);
+        let reply = self.relay.expect(account, &message, cx.time);
+        let outbound = relay::outbound(message, reply, &info);
+        relay::publish(&self.settings.system_account, &outbound, cx.out);
+        self.serve(&outbound, info, true, cx);
+    }
+
+    /// Handles a request that another shard has forwarded.
+    pub(crate) fn forwarded(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
+        let Some(request) = request_info(message).and_then(|info| Request::new(message, info))
+        else {
+            return;
+        };
+        self.shards.shared.forwarded.remove(self.shard.index, &request);
+        if !self.is_meta_shard() {
+            return self.serve_request(request, true, cx);
+        }
+        // The stream's shard does not lead the asset. If no other server can, the meta leader says why.
+        if self.meta.leads.is_some()
+            && let Some(call) = Call::parse(request.subject)
+            && let Some(asset) = asset_of(&call, &request.account)
+        {
+            self.refuse_unavailable(&asset, &call, &request, cx);
+        }
+    }
+
+    /// Answers as the meta leader, if no server can answer for an asset.
+    fn refuse_unavailable(
+        &self,
+        asset: &Asset,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if let Err(error) = request.admit(cx).and_then(|()| self.check_available(asset)) {
+            // A successor may have created the asset, or reach its servers.
+            let is_isolated = self.groups.is_isolated_leader(self.meta.id, cx.time);
+            let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
+            self.refuse(call, request, error, cx);
+        }
+    }
+
+    /// Whether this server listens for a meta leader, and has heard of none for a while.
+    pub(crate) fn is_meta_leaderless(&self, now: Time) -> bool {
+        self.meta.is_leaderless(now) && !self.groups.has_failed_log(self.meta.id)
+    }
+
+    fn serve(
+        &mut self,
+        message: &Incoming,
+        info: Value,
+        may_wait: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if let Some(request) = Request::new(message, info) {
+            self.serve_request(request, may_wait, cx);
+        }
+    }
+
+    fn serve_request(&mut self, request: Request<'_>, may_wait: bool, cx: &mut ClusterContext<'_>) {
+        if self.control.is_disabled() {
+            return;
+        }
+        let may_wait = may_wait && self.control.requests.len() < MAX_WAITING;
+        if self.is_meta_shard() {
+            self.serve_on_meta_shard(request, may_wait, cx);
+        } else {
+            self.serve_on_stream_shard(request, may_wait, cx);
+        }
+    }
+
+    fn wait(&mut self, request: Request<'_>, awaited: Awaited, cx: &ClusterContext<'_>) {
+        let (message, until) = (request.message.clone(), cx.time + REQUEST_WAIT);
+        self.control.requests.push(WaitingRequest { awaited, message, info: request.info, until });
+    }
+
+    fn serve_on_meta_shard(
+        &mut self,
+        request: Request<'_>,
+        may_wait: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let account = &request.account;
+        if may_wait
+            && self.meta.leads.is_some()
+            && !cx.engine.is_enabled(account)
+            && cx.out.load_account(account)
+        {
+            let awaited = Awaited::Account(account.clone());
+            return self.wait(request, awaited, cx);
+        }
+        if is_for_cluster(request.subject) {
+            return self.administer(&request, cx);
+        }
+        let call = Call::parse(request.subject);
+        let asset = match &call {
+            None => consumer_to_reset(&request),
+            Some(Call::ConsumerCreate { stream }) if !self.is_direct(stream, &request) => None,
+            Some(call) => asset_of(call, account),
+        };
+        if let Some(asset) = asset {
+            // Decide this now: by the time the stream's shard has looked, a later request may have created the asset.
+            let is_known = |assignments: &Assignments| assignments.has(&asset);
+            let is_unknown = self.meta.leads.is_some()
+                && !is_known(self.meta.planned())
+                && !is_known(self.meta.assignments());
+            if let Some(call) = call.filter(|_| is_unknown) {
+                return self.refuse_unavailable(&asset, &call, &request, cx);
+            }
+            return self.forward(self.shard.holder_of(account, &asset.stream), &request, cx);
+        }
+        let Some(call) = call else { return };
+        let may_be_stale = is_read(&call) && self.groups.is_isolated_leader(self.meta.id, cx.time);
+        if may_be_stale || self.is_meta_leaderless(cx.time) {
+            self.refuse(&call, &request, ErrorKind::ClusterNotAvail.into(), cx);
+        } else if self.meta.leads.is_some() && cx.engine.takes_request(account, &call, cx.now) {
+            self.serve_as_meta_leader(&call, &request, cx);
+        }
+    }
+
+    fn serve_on_stream_shard(
+        &mut self,
+        request: Request<'_>,
+        may_wait: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(call) = Call::parse(request.subject) else {
+            if consumer_to_reset(&request)
+                .is_some_and(|consumer| self.leads_asset(&consumer, cx.engine))
+            {
+                self.pass_on(&request, cx);
+            }
+            return;
+        };
+        let Some(asset) = asset_of(&call, &request.account) else { return };
+        let is_info = matches!(call, Call::Stream { call: StreamCall::Info, .. });
+        if is_info && may_wait && self.awaits_first_leader(&asset, cx) {
+            // A restore is confirmed before the first election, and tools ask for the info at once.
+            return self.wait(request, Awaited::Lead(asset), cx);
+        }
+        if may_wait
+            && is_read(&call)
+            && self.leads_asset(&asset, cx.engine)
+            && !self.serves_reads(&asset, cx)
+        {
+            // The followers may only be slow. If they have another leader, its reply comes first.
+            return self.wait(request, Awaited::Lead(asset), cx);
+        }
+        self.serve_asset_request(&asset, &call, &request, cx);
+    }
+
+    /// Serves the waiting requests that are ready or have timed out.
+    pub(crate) fn serve_waiting_requests(&mut self, cx: &mut ClusterContext<'_>) {
+        for request in std::mem::take(&mut self.control.requests) {
+            let is_there = match &request.awaited {
+                Awaited::Account(account) => cx.engine.is_enabled(account),
+                Awaited::Lead(asset) => self.serves_reads(asset, cx),
+                Awaited::Consumers(_, remote) => remote.is_due(cx.time),
+            };
+            if !is_there && cx.time < request.until {
+                self.control.requests.push(request);
+            } else if let Awaited::Consumers(stream, remote) = request.awaited {
+                if let Some(again) = Request::new(&request.message, request.info) {
+                    self.back_up(stream, &again, remote, request.until, cx);
+                }
+            } else {
+                self.serve(&request.message, request.info, false, cx);
+            }
+        }
+    }
+
+    /// Starts a backup once this server has the state of every assigned consumer. Refuses it if
+    /// that takes longer than `until`.
+    fn back_up(
+        &mut self,
+        stream: Asset,
+        request: &Request<'_>,
+        mut remote: RemoteConsumers,
+        until: Time,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let call = Call::Stream { stream: &stream.stream, call: StreamCall::Snapshot };
+        let id = cx.engine.hosted(&stream.account, &stream.stream);
+        let Some(id) = id.filter(|_| self.leads_asset(&stream, cx.engine)) else {
+            return self.refuse(&call, request, ErrorKind::ClusterNotAvail.into(), cx);
+        };
+        let has_state = |consumer| {
+            !self.groups_of.contains_key(&consumer) || cx.engine.knows_consumer(consumer)
+        };
+        let assigned = self.meta.assignments().stream(&stream.account, &stream.stream);
+        let mut wanted: Vec<_> =
+            assigned.iter().flat_map(|it| it.consumers.values()).map(|it| &**it).collect();
+        wanted.retain(|consumer| {
+            // A replica that moves away may be deleted before the engine has copied its state.
+            let stays = consumer.group.has(self.own) && consumer.group.desired.is_none();
+            !(stays && cx.engine.hosted_consumer(id, &consumer.name).is_some_and(has_state))
+        });
+        match remote.collect(&wanted, &self.settings.system_account, cx.time, cx.out) {
+            Ok(consumers) => {
+                cx.engine.set_remote_consumers(id, consumers);
+                self.pass_on(request, cx);
+            }
+            Err(_) if cx.time < until && self.control.requests.len() < MAX_WAITING => {
+                let (message, info) = (request.message.clone(), request.info.clone());
+                let awaited = Awaited::Consumers(stream, remote);
+                self.control.requests.push(WaitingRequest { awaited, message, info, until });
+            }
+            Err(name) => {
+                let text = format!("the state of consumer {name:?} is not available");
+                self.refuse(&call, request, ErrorKind::StreamSnapshot.with(text), cx);
+            }
+        }
+    }
+
+    fn serve_as_meta_leader(
+        &mut self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let bytes = request.message.payload.len();
+        if let Err(error) = self.large_requests.admit(&request.account, bytes, cx.time) {
+            return self.refuse(call, request, error, cx);
+        }
+        let outcome = match *call {
+            Call::AccountInfo => self.account_info(call, request, cx),
+            Call::StreamNames => return self.name_streams(request, cx),
+            Call::StreamList => return self.list_streams(request, cx),
+            Call::Stream { stream, call: what } => match what {
+                StreamCall::Create => self.create_stream(stream, request, cx),
+                StreamCall::Update => self.update_stream(stream, request, cx),
+                StreamCall::Delete => self.delete_stream(stream, request, cx),
+                StreamCall::CancelMove => request
+                    .admit(cx)
+                    .and_then(|()| self.cancel_move(&request.account, stream, request, cx)),
+                StreamCall::PeerRemove | StreamCall::PeerEvacuate => {
+                    self.remove_stream_peer(stream, call, request, cx)
+                }
+                StreamCall::ConsumerNames => return self.name_consumers(stream, request, cx),
+                StreamCall::ConsumerList => return self.list_consumers(stream, request, cx),
+                StreamCall::Restore => self.assign_restore(stream, request, cx),
+                StreamCall::Info
+                | StreamCall::Purge
+                | StreamCall::MessageGet
+                | StreamCall::MessageDelete
+                | StreamCall::LeaderStepdown
+                | StreamCall::Snapshot => Ok(()),
+            },
+            Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } => {
+                self.create_consumer(stream, request, cx)
+            }
+            Call::Consumer { stream, consumer, call: what } => match what {
+                ConsumerCall::Delete => self.delete_consumer(stream, consumer, request, cx),
+                ConsumerCall::Pause => return self.pause_consumer(stream, consumer, request, cx),
+                ConsumerCall::PeerEvacuate => {
+                    self.evacuate_consumer(stream, consumer, call, request, cx)
+                }
+                ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown => Ok(()),
+            },
+            Call::AccountPurge { .. } | Call::System => Ok(()),
+        };
+        if let Err(error) = outcome {
+            self.refuse(call, request, error, cx);
+        }
+    }
+
+    /// Lets the local engine answer.
+    fn pass_on(&mut self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+        let (message, sender) = (request.message.clone(), RequestInfo(&request.info));
+        cx.engine.received(Target::Api, &request.account, message, &sender, cx.now, cx.out);
+    }
+
+    /// A request for the leader of a stream or consumer. Other servers answer only when the leader cannot.
+    fn serve_asset_request(
+        &mut self,
+        asset: &Asset,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let serves = if is_read(call) {
+            self.serves_reads(asset, cx)
+        } else {
+            self.leads_asset(asset, cx.engine)
+        };
+        if serves {
+            return self.serve_as_leader(asset, call, request, cx);
+        }
+        if self.is_leaderless_member(asset, cx) {
+            if matches!(call, Call::Stream { call: StreamCall::Info, .. }) {
+                // Operators need to see the peers of a stream that has lost its quorum.
+                self.show_asset(asset, Some(&request.client), cx);
+                return self.pass_on(request, cx);
+            }
+            return self.refuse(call, request, ErrorKind::ClusterNotAvail.into(), cx);
+        }
+        if self.shards.view.is_led_here {
+            self.forward(META_SHARD, request, cx);
+        } else if self.shards.view.is_leaderless {
+            // The asset may still have a leader, whose reply must arrive first.
+            let (kind, error) = (call.response_type(), Some(ErrorKind::ClusterNotAvail.into()));
+            let json = Response { kind, error, body: EmptyBody {} }.to_json();
+            cx.engine.reply_later(&request.message.reply, json, cx.now);
+        }
+    }
+
+    /// Why no server can answer for an asset, as far as the meta leader knows.
+    pub(crate) fn check_available(&self, asset: &Asset) -> Result<(), ApiError> {
+        let stream = self.meta.planned().stream(&asset.account, &asset.stream);
+        let stream = stream.ok_or(ErrorKind::StreamNotFound)?;
+        let is_offline = |group: &Group| !group.peers.iter().any(|p| self.nodes.is_online(*p));
+        let Some(name) = &asset.consumer else {
+            return match stream.offline_reason() {
+                Some(reason) => Err(ErrorKind::StreamOfflineReason.with(reason)),
+                None if is_offline(&stream.assignment.group) => {
+                    Err(ErrorKind::StreamOffline.into())
+                }
+                None => Ok(()),
+            };
+        };
+        let consumer = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
+        match stream.consumer_offline_reason(consumer) {
+            Some(reason) => Err(ErrorKind::ConsumerOfflineReason.with(reason)),
+            None if is_offline(&consumer.group) => Err(ErrorKind::ConsumerOffline.into()),
+            None => Ok(()),
+        }
+    }
+
+    fn serve_as_leader(
+        &mut self,
+        asset: &Asset,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        match call {
+            Call::Stream { call: StreamCall::LeaderStepdown, .. }
+            | Call::Consumer { call: ConsumerCall::LeaderStepdown, .. } => {
+                let group = self.group_of(asset, cx.engine);
+                let outcome = request.admit(cx).and_then(|()| self.step_down(group, request, cx));
+                self.reply_success(call, request, outcome, cx);
+            }
+            Call::Stream { call: StreamCall::Info, .. }
+            | Call::Consumer { call: ConsumerCall::Info, .. } => {
+                self.show_asset(asset, Some(&request.client), cx);
+                self.pass_on(request, cx);
+            }
+            Call::Stream { call: StreamCall::Snapshot, .. } => {
+                cx.engine.set_old_peers(self.meta_members().iter().any(|peer| self.is_old(*peer)));
+                // The engine reports what is wrong with a request.
+                let requested =
+                    request.read_required::<SnapshotRequest>(&shapes::SNAPSHOT_REQUEST, cx);
+                if requested.is_ok_and(|requested| !requested.no_consumers) {
+                    let remote = RemoteConsumers::new(self.lists.new_inbox());
+                    self.back_up(asset.clone(), request, remote, cx.time + REQUEST_WAIT, cx);
+                } else {
+                    self.pass_on(request, cx);
+                }
+            }
+            _ => {
+                if !self.change_stream(&asset.stream, call, request, cx) {
+                    self.pass_on(request, cx);
+                }
+            }
+        }
+    }
+
+    fn account_info(
+        &mut self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), ApiError> {
+        request.admit(cx)?;
+        let info = cx.engine.account_info_of(self.meta.assignments(), &request.account);
+        let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
+        if !info.tiers.is_empty() {
+            // A consumer counts in the tier of its own replicas.
+            info.tiers.values_mut().for_each(|tier| tier.consumers = 0);
+            for stream in self.meta.assignments().streams(&request.account) {
+                for found in stream.consumers.values() {
+                    let replicas = found.consumer.config.replicas(&stream.assignment.stream.config);
+                    if let Some(tier) = info.tiers.get_mut(&format!("R{replicas}")) {
+                        tier.consumers += 1;
+                    }
+                }
+            }
+        }
+        let (total, errors) = self.control.usage.remote_api_counts(&request.account);
+        info.api.total = info.api.total.saturating_add(total);
+        info.api.errors = info.api.errors.saturating_add(errors);
+        self.respond(call.response_type(), request, None, info, cx);
+        Ok(())
+    }
+
+    /// Answers a request with an error and no body.
+    pub(crate) fn refuse(
+        &self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        error: ApiError,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.respond(call.response_type(), request, Some(error), EmptyBody {}, cx);
+    }
+
+    /// Answers a request with `success` or an error.
+    pub(crate) fn reply_success(
+        &self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        outcome: Result<(), ApiError>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let body = Success { success: outcome.is_ok() };
+        self.respond(call.response_type(), request, outcome.err(), body, cx);
+    }
+
+    /// Answers a request; `empty` is the body beside an error.
+    pub(crate) fn respond_with<T: Serialize>(
+        &self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        outcome: Result<T, ApiError>,
+        empty: T,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        match outcome {
+            Ok(body) => self.respond(call.response_type(), request, None, body, cx),
+            Err(error) => self.respond(call.response_type(), request, Some(error), empty, cx),
+        }
+    }
+
+    /// Sends a response of that type, counts it and publishes its audit advisory.
+    pub(crate) fn respond(
+        &self,
+        kind: String,
+        request: &Request<'_>,
+        error: Option<ApiError>,
+        body: impl Serialize,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let is_error = error.is_some();
+        let json = Response { kind, error, body }.to_json();
+        self.send_response(&request.message.reply, &json, cx);
+        let replied = CompletedRequest {
+            account: &request.account,
+            subject: request.subject,
+            request: &request.message.payload,
+            response: &json,
+            is_error,
+            requester: &RequestInfo(&request.info),
+        };
+        cx.engine.record_response(&replied, cx.now, cx.out);
+    }
+
+    /// Counts the response to a request that went through a log, and publishes its audit advisory. The log does not
+    /// carry the request's body.
+    pub(crate) fn audit_logged(
+        client: &Requester,
+        subject: &str,
+        response: &[u8],
+        is_error: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let info = serde_json::from_slice(&client.encode_whole()).unwrap_or_default();
+        let (account, requester) = (client.owner(), &RequestInfo(&info));
+        let replied =
+            CompletedRequest { account, subject, request: b"", response, is_error, requester };
+        cx.engine.record_response(&replied, cx.now, cx.out);
+    }
+
+    /// Audits the deletion of a stream or consumer that a client has asked for, once the meta group has committed it.
+    pub(crate) fn audit_deletion(op: &Op, cx: &mut ClusterContext<'_>) {
+        let (client, subject) = match op {
+            Op::RemoveStream(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),
+            Op::RemoveConsumer(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),
+            _ => return,
+        };
+        if let Some(call) = Call::parse(subject) {
+            let response = Response {
+                kind: call.response_type(),
+                error: None,
+                body: Success { success: true },
+            };
+            Self::audit_logged(client, subject, &response.to_json(), false, cx);
+        }
+    }
+
+    /// Sends a reply in the system account, if there is a reply subject.
+    pub(crate) fn send_response(&self, reply: &Bytes, json: &[u8], cx: &mut ClusterContext<'_>) {
+        if !reply.is_empty() {
+            let system = &self.settings.system_account;
+            cx.out.send(system, ClientId::API, Outgoing::plain(reply, json));
+        }
+    }
+
+    /// Whether a request is for a consumer that exists only on the leader of its stream, as those of mirrors and
+    /// sources do. On an interest stream or work queue they decide which messages stay, so they are assigned like
+    /// any other.
+    fn is_direct(&self, stream: &str, request: &Request<'_>) -> bool {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Body {
+            config: Config,
+        }
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Config {
+            name: String,
+            direct: bool,
+            sourcing: bool,
+        }
+        let body = &request.message.payload;
+        // Most consumers are not direct; avoid decoding their requests twice.
+        if memchr::memmem::find(body, b"\"direct\"").is_none() {
+            return false;
+        }
+        let Body { config } = serde_json::from_slice(body).unwrap_or_default();
+        let origin = self.meta.planned().stream(&request.account, stream);
+        let has_retention = origin.is_some_and(|found| {
+            found.assignment.stream.config.retention != RetentionPolicy::Limits
+        });
+        config.direct && !(config.sourcing && !config.name.is_empty() && has_retention)
+    }
+}

@@ -1,0 +1,557 @@
+//! Drives a group towards the peers that its assignment wants.
+//!
+//! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new peer confirms
+//! a stream's snapshot in the RAFT log before it has fetched the messages that the snapshot stands for, so the
+//! leader asks each peer whether it has them on disk before any other peer may leave.
+
+use super::scale_down_marker::ScaleDownMarker;
+use crate::meta::assignment::ConsumerAssignment;
+use crate::meta::convergence::{self, Asset, Kind, Member, Reconcile, Step, View};
+use crate::meta::group::{Group, peer_of};
+use crate::meta::op::Op;
+use crate::meta::planner::consumer_replicas;
+use crate::raft::Time;
+use crate::raft::types::{Index, PeerId, Term};
+use crate::shard::replica::streams::StreamReplica;
+use crate::shard::{ClusterContext, ClusterState, is_over_after};
+use jetstream::api::responses::MigrationStatus;
+use jetstream::shard::{ClientId, Incoming, Level, Outgoing};
+use jetstream::util::random::Random;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How soon a group is checked after something has changed.
+const SOON: Time = Time::from_millis(5);
+/// How often a migrating group is checked otherwise.
+const INTERVAL: Time = Time::from_millis(100);
+/// How often the same request to the meta leader is repeated.
+const REPEAT: Time = Time::from_millis(500);
+/// How long a peer's confirmation that it has the messages is valid, and how long a RAFT response counts as online.
+const RECENT: Time = Time::from_secs(3);
+/// Our servers answer here whether their replica is complete; Go servers are asked for `HEALTHZ` or `RAFTZ`.
+const CHECK_PREFIX: &str = "$JSC.STORED.";
+
+#[derive(Default)]
+struct Migration {
+    due: Time,
+    status: Option<MigrationStatus>,
+    /// The last step that went to the meta leader, and when.
+    requested: Option<(Step, Time)>,
+    /// When each peer last said that it has the stream's messages.
+    complete: BTreeMap<PeerId, Time>,
+    preparation: Preparation,
+}
+
+/// How far an asset is from doing without its log.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Preparation {
+    #[default]
+    No,
+    /// A task writes its files.
+    Running,
+    Done,
+}
+
+/// The groups that may have to change their peers.
+pub(crate) struct Migrations {
+    groups: BTreeMap<u64, Migration>,
+    due: BTreeSet<(Time, u64)>,
+    /// Groups whose preparation found no task free. The end of a task checks the next one at once.
+    unprepared: BTreeSet<u64>,
+    /// The prefix of the subjects on which peers answer.
+    pub inbox: String,
+}
+
+/// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ` request.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+struct Check {
+    account: String,
+    stream: String,
+    applied: u64,
+}
+
+impl Migrations {
+    pub fn new(random: &mut Random) -> Migrations {
+        let mut inbox = "$JSC.R.".to_owned();
+        random.append_name(8, &mut inbox);
+        inbox.push('.');
+        Migrations {
+            groups: BTreeMap::new(),
+            due: BTreeSet::new(),
+            unprepared: BTreeSet::new(),
+            inbox,
+        }
+    }
+
+    pub fn subjects(&self, own: PeerId) -> [String; 2] {
+        [format!("{CHECK_PREFIX}{own}"), self.responses()]
+    }
+
+    /// The subjects on which peers answer this shard.
+    pub fn responses(&self) -> String {
+        format!("{}*.*", self.inbox)
+    }
+
+    pub fn deadline(&self) -> Option<Time> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    pub fn check_soon(&mut self, id: u64, now: Time) {
+        self.schedule(id, now + SOON);
+    }
+
+    fn schedule(&mut self, id: u64, at: Time) {
+        let migration = self.groups.entry(id).or_default();
+        let is_earlier = self.due.remove(&(migration.due, id)) && migration.due < at;
+        if !is_earlier {
+            migration.due = at;
+        }
+        self.due.insert((migration.due, id));
+    }
+
+    pub fn forget(&mut self, id: u64) {
+        self.unprepared.remove(&id);
+        if let Some(migration) = self.groups.remove(&id) {
+            self.due.remove(&(migration.due, id));
+        }
+    }
+
+    /// What the leader of a group is waiting for.
+    pub fn status(&self, id: u64) -> Option<&MigrationStatus> {
+        self.groups.get(&id)?.status.as_ref()
+    }
+}
+
+impl ClusterState {
+    /// The assigned group of an asset, and the number of replicas that it should have.
+    pub(crate) fn assigned_group(&self, asset: &Asset) -> Option<(&Group, usize)> {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
+        let parent = &stream.assignment;
+        let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
+        let consumer = stream.consumers.get(name)?;
+        // The meta leader tells a consumer where to go when its stream changes.
+        let waits = parent.group.desired.is_some()
+            && consumer.group.desired.is_none()
+            && !self.follows_in_the_old_way(consumer, parent);
+        let replicas = consumer_replicas(&consumer.consumer.config, &parent.stream.config);
+        Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
+    }
+
+    /// Whether a server is a Go server of version 2.15 or later.
+    pub(crate) fn is_new_go_server(&self, peer: PeerId, cx: &mut ClusterContext<'_>) -> bool {
+        let subject = format!("{CHECK_PREFIX}{peer}");
+        peer != self.own
+            && !self.is_old(peer)
+            && !cx.out.has_interest(&self.settings.system_account, subject.as_bytes())
+    }
+
+    pub(crate) fn tick_migrations(&mut self, cx: &mut ClusterContext<'_>) {
+        let mut served = 0;
+        while let Some((at, id)) = self.control.migrations.due.first().copied()
+            && at <= cx.time
+            && !is_over_after(served, cx.out)
+        {
+            served += 1;
+            self.control.migrations.due.pop_first();
+            if self.migrate(id, cx) {
+                self.control.migrations.schedule(id, cx.time + INTERVAL);
+            } else {
+                self.control.migrations.forget(id);
+            }
+        }
+    }
+
+    /// Takes a group's next migration step. Returns whether the group must be checked again.
+    fn migrate(&mut self, id: u64, cx: &mut ClusterContext<'_>) -> bool {
+        let Some(replicated) = self.control.assets.get(id) else { return false };
+        let (asset, leads) = (replicated.asset.clone(), replicated.leads);
+        let assigned =
+            self.assigned_group(&asset).filter(|(group, _)| group.name == replicated.group);
+        let Some((group, replicas)) = assigned else { return false };
+        if self.meta.assignments().is_recovering() {
+            return false;
+        }
+        let Some((term, _)) = leads else {
+            let removed = group.desired.iter().flat_map(|desired| &desired.removed);
+            let removed: Vec<PeerId> = removed.copied().filter(|peer| !group.has(*peer)).collect();
+            return self.evict(id, &asset, &removed, cx);
+        };
+        let step = self.next_step(id, &asset, (group, replicas), term, cx.time);
+        if step == Step::Done {
+            return false;
+        }
+        if asset.consumer.is_none() && matches!(step, Step::Wait(..)) {
+            self.check_peers(id, &asset, cx);
+        }
+        if let Step::Add(_) = step {
+            self.control.migrations.groups.entry(id).or_default().preparation = Preparation::No;
+        }
+        let (kind, description) = self.take_step(id, &asset, step, cx);
+        if let Some(migration) = self.control.migrations.groups.get_mut(&id) {
+            migration.status = Some(MigrationStatus { description, kind });
+        }
+        true
+    }
+
+    fn next_step(
+        &self,
+        id: u64,
+        asset: &Asset,
+        (group, replicas): (&Group, usize),
+        term: Term,
+        now: Time,
+    ) -> Step {
+        let stream = self.meta.assignments().stream(&asset.account, &asset.stream);
+        let (Some(raft), Some(stream)) = (self.groups.raft(id), stream) else { return Step::Done };
+        let progress = raft.replicas();
+        let of = |peer: PeerId| progress.iter().find(|replica| replica.peer == peer);
+        let silence = |peer: PeerId| of(peer).map(|replica| now.saturating_sub(replica.last_seen));
+        let complete = self.control.migrations.groups.get(&id).map(|found| &found.complete);
+        let member = |peer: &PeerId| {
+            let (peer, is_own) = (*peer, *peer == self.own);
+            let lag = if is_own { 0 } else { of(peer).map_or(u64::MAX, |replica| replica.lag) };
+            let said = complete.and_then(|complete| complete.get(&peer));
+            let has_messages =
+                asset.consumer.is_some() || said.is_some_and(|at| now < *at + RECENT);
+            let responses =
+                self.nodes.is_online(peer) && silence(peer).is_some_and(|ago| ago < RECENT);
+            Member {
+                peer,
+                online: is_own || responses,
+                lag,
+                is_current: is_own || (lag == 0 && has_messages),
+            }
+        };
+        let members: Vec<Member> = raft.members().peers.iter().map(member).collect();
+        let is_changing = group.desired.is_some() || group.peers.len() > replicas;
+        let mut consumers: Vec<(&str, &[PeerId])> = Vec::new();
+        if is_changing && asset.consumer.is_none() {
+            let all = stream.consumers.iter();
+            consumers.extend(all.map(|(name, found)| (name.as_str(), &*found.group.peers)));
+        }
+        let view = View {
+            own: self.own,
+            term: term.0,
+            group,
+            replicas,
+            members: &members,
+            is_changing: raft.membership_change_in_progress(),
+            has_snapshot: raft.log_start().index > Index(0),
+            servers: self.meta_members(),
+            silence: &silence,
+            kind: match asset.consumer {
+                None => Kind::Stream(&consumers),
+                Some(_) => Kind::Consumer(&stream.assignment.group.peers),
+            },
+        };
+        let has_old_server = self.shards.view.leader.is_some_and(|leader| self.is_old(leader))
+            || self.has_old_peer(&stream.assignment.group);
+        if group.desired.is_none() && has_old_server {
+            convergence::next_without_desired_state(&view)
+        } else {
+            convergence::next(&view)
+        }
+    }
+
+    /// Returns the type and the text of the status that the step gives the group.
+    fn take_step(
+        &mut self,
+        id: u64,
+        asset: &Asset,
+        step: Step,
+        cx: &mut ClusterContext<'_>,
+    ) -> (&'static str, String) {
+        let time = cx.time;
+        // RAFT refuses a change while another is under way; the next check tries again.
+        match step {
+            Step::Done => ("", String::new()),
+            Step::Wait(kind, text) => (kind, text),
+            Step::Snapshot => {
+                self.compact(id, cx);
+                ("snapshot", "installing snapshot".to_owned())
+            }
+            Step::Add(peer) => {
+                self.groups
+                    .call(id, time, cx.out, |raft, effects| raft.add_peer(peer, time, effects));
+                ("membership", format!("adding peer {}", self.nodes.name(peer)))
+            }
+            Step::Remove(peer) => {
+                self.groups
+                    .call(id, time, cx.out, |raft, effects| raft.remove_peer(peer, time, effects));
+                ("membership", format!("removing peer {}", self.nodes.name(peer)))
+            }
+            Step::StepDown(to) => {
+                self.hand_over(id, to, cx);
+                ("membership", "stepping down before removing ourselves".to_owned())
+            }
+            Step::Ask(_) | Step::Finish(_)
+                if !self.is_durable_without_log(id, asset, &step, cx) =>
+            {
+                ("snapshot", "waiting to flush stream before finalizing R1 assignment".to_owned())
+            }
+            Step::Ask(_) | Step::Finish(_) => {
+                ("meta", self.request_step(id, asset, step, cx).to_owned())
+            }
+        }
+    }
+
+    /// Prepares an asset for a step that leaves this server as the only peer, which deletes the log. Returns whether
+    /// the step may proceed.
+    fn is_durable_without_log(
+        &mut self,
+        id: u64,
+        asset: &Asset,
+        step: &Step,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let ends_alone = match step {
+            Step::Ask(request) => request.matches && request.meta_peers == Some(vec![self.own]),
+            Step::Finish(peers) => *peers == [self.own],
+            _ => false,
+        };
+        let Some(group) = self.control.assets.get(id).filter(|_| ends_alone) else { return true };
+        let Some(migration) = self.control.migrations.groups.get_mut(&id) else { return false };
+        if migration.preparation != Preparation::No {
+            return migration.preparation == Preparation::Done;
+        }
+        let (file, log) = (ScaleDownMarker::of(asset, cx.engine), group.group.clone());
+        let has_task = if asset.consumer.is_some() {
+            cx.engine.save_consumer(group.local, id, move || file.write(&log), cx.now)
+        } else {
+            cx.engine.write_for_stream(group.local, id, move || file.write(&log).is_ok())
+        };
+        if has_task {
+            migration.preparation = Preparation::Running;
+            self.control.migrations.unprepared.remove(&id);
+        } else {
+            self.control.migrations.unprepared.insert(id);
+        }
+        false
+    }
+
+    /// Handles the end of a task of [`ClusterState::is_durable_without_log`]. After a failure the next check tries again.
+    pub(crate) fn end_preparing(&mut self, id: u64, is_saved: bool, now: Time) {
+        let migrations = &mut self.control.migrations;
+        if let Some(next) = migrations.unprepared.pop_first() {
+            migrations.schedule(next, now);
+        }
+        let migration = migrations.groups.get_mut(&id);
+        if let Some(migration) = migration.filter(|it| it.preparation == Preparation::Running) {
+            migration.preparation = if is_saved { Preparation::Done } else { Preparation::No };
+            if is_saved {
+                migrations.check_soon(id, now);
+            }
+        }
+    }
+
+    /// Sends a step to the meta leader, unless the same one was sent just now.
+    fn request_step(
+        &mut self,
+        id: u64,
+        asset: &Asset,
+        step: Step,
+        cx: &mut ClusterContext<'_>,
+    ) -> &'static str {
+        let status = match &step {
+            Step::Ask(Reconcile { scale_down_peers: Some(_), .. }) => {
+                "selecting peers to scale down to"
+            }
+            Step::Ask(Reconcile { meta_peers: None, .. }) => {
+                "requesting desired state from meta leader"
+            }
+            _ => "waiting for peer set to settle",
+        };
+        let Some(migration) = self.control.migrations.groups.get_mut(&id) else { return status };
+        if migration
+            .requested
+            .as_ref()
+            .is_some_and(|(last, at)| *last == step && cx.time < *at + REPEAT)
+        {
+            return status;
+        }
+        migration.requested = Some((step.clone(), cx.time));
+        match step {
+            Step::Ask(request) => {
+                let kind = if asset.consumer.is_some() { "CONSUMER" } else { "STREAM" };
+                let subject = format!("$SYS.JSC.{kind}.ASSIGNMENT.RECONCILE");
+                cx.out.send_system(&subject, &request.encode(asset));
+            }
+            Step::Finish(peers) => self.finish_move(asset, peers, cx),
+            _ => {}
+        }
+        status
+    }
+
+    /// Ends a move as version 2.14 does: the group's leader proposes the final assignment itself.
+    fn finish_move(&mut self, asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
+        let Some((old, _)) = self.assigned_group(asset) else { return };
+        let cluster = self.settings.cluster.clone();
+        let group = Group { peers, cluster, preferred: None, ..old.clone() };
+        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else {
+            return;
+        };
+        let op = match asset.consumer.as_ref().and_then(|name| stream.consumers.get(name)) {
+            Some(consumer) => Op::AssignConsumer(ConsumerAssignment {
+                group,
+                reply: String::new(),
+                state: None,
+                ..(**consumer).clone()
+            }),
+            None => Op::UpdateStream(stream.assignment.with_group(group)),
+        };
+        self.forward_proposal(op, cx);
+    }
+
+    /// Evicts peers that an operator has removed, from a group that cannot elect a leader while it counts them. Returns
+    /// whether the group must be checked again.
+    fn evict(
+        &mut self,
+        id: u64,
+        asset: &Asset,
+        removed: &[PeerId],
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let members =
+            self.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
+        if !members.contains(&self.own) || !removed.iter().any(|peer| members.contains(peer)) {
+            return false;
+        }
+        let time = cx.time;
+        if self.shards.view.leader.is_some()
+            && let Some(Ok(evicted)) = self.groups.call(id, time, cx.out, |raft, effects| {
+                raft.record_dropped(removed);
+                raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
+            })
+        {
+            let names = self.nodes.names(&evicted);
+            cx.out.log(
+                Level::Info,
+                &format!("JetStream cluster evicted peers [{names}] for {asset}"),
+            );
+        }
+        true
+    }
+
+    /// Asks the other members of a stream's group whether they have its messages.
+    fn check_peers(&mut self, id: u64, asset: &Asset, cx: &mut ClusterContext<'_>) {
+        let (Some(raft), system) = (self.groups.raft(id), &self.settings.system_account) else {
+            return;
+        };
+        let (account, stream) = (asset.account.clone(), asset.stream.clone());
+        let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
+        // A Go server calls every stream healthy whose configuration has one replica, also while it catches up.
+        let single = self.assigned_group(asset).filter(|(_, replicas)| *replicas == 1);
+        let raftz = single
+            .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
+        for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
+            let (mut subject, mut body) = (format!("{CHECK_PREFIX}{peer}"), &check);
+            if !cx.out.has_interest(system, subject.as_bytes()) {
+                let Some(node) = self.nodes.get(*peer) else { continue };
+                let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
+                subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
+                body = raftz.as_ref().unwrap_or(&check);
+            }
+            let reply = format!("{}{id}.{peer}", self.control.migrations.inbox);
+            let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
+            cx.out.send(system, ClientId::API, Outgoing { reply: reply.as_bytes(), ..request });
+        }
+    }
+
+    /// Handles a completeness check or its reply; `false` for other subjects.
+    pub(crate) fn migration_message(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if subject.starts_with(CHECK_PREFIX) {
+            let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
+            let id = self.group_of(
+                &crate::shard::control::asset(&check.account, &check.stream, None),
+                cx.engine,
+            );
+            let mut is_complete = |replica: &StreamReplica| {
+                replica.failure.is_none()
+                    && replica.progress.current_at.is_some()
+                    && cx.engine.sync_through(replica.stream, replica.progress.fetched, cx.out)
+            };
+            let applied = id
+                .filter(|id| self.stream_replicas.get(id).is_some_and(&mut is_complete))
+                .and_then(|id| self.groups.raft(id));
+            if applied.is_some_and(|raft| raft.progress().1.0 >= check.applied.max(1)) {
+                self.send_response(&message.reply, br#"{"data":{"status":"ok"}}"#, cx);
+            }
+            return true;
+        }
+        let migrations = &mut self.control.migrations;
+        let Some(source) = subject.strip_prefix(&migrations.inbox) else { return false };
+        if let Some((crate::shard::meta::legacy_leaders::REPLY_TOKEN, index)) =
+            source.split_once('.')
+        {
+            self.legacy_peer_replied(index, &message.payload, cx);
+            return true;
+        }
+        let response: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+        if let Some((id, peer)) = source.split_once('.')
+            && let (Ok(id), Some(peer)) = (id.parse(), peer_of(peer))
+            && let Some(migration) = migrations.groups.get_mut(&id)
+            && let Some(raft) = self.groups.raft(id)
+        {
+            if says_complete(&response, raft.log_start().index, raft.last().index) {
+                migration.complete.insert(peer, cx.time);
+            } else {
+                migration.complete.remove(&peer);
+            }
+        }
+        true
+    }
+}
+
+/// Whether a peer's reply shows that it has the messages of the leader's snapshot. The leader's log has the
+/// entries after `snapshot` up to `last`.
+fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
+    fn first(object: &Value) -> Option<&Value> {
+        object.as_object()?.values().next()
+    }
+    let Some(data) = response.get("data") else { return false };
+    if let Some(status) = data.get("status") {
+        return status == "ok";
+    }
+    // `RAFTZ` lists groups by account. A Go server counts a snapshot as applied before it has fetched the messages,
+    // and pauses its group while it fetches them.
+    first(data).and_then(first).is_some_and(|group| {
+        let applied = Index(group.get("applied").and_then(Value::as_u64).unwrap_or(0));
+        group.get("paused").is_none_or(|paused| paused == false)
+            && (applied > snapshot || applied == last)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The leader of a single replica that moved to a Go server handed over while that server was still fetching
+    /// messages. The Go server did not campaign, and could not fetch without a leader.
+    #[test]
+    fn a_go_server_that_still_fetches_messages_is_not_complete() {
+        let raftz = |fields: &str| {
+            let group =
+                format!(r#"{{"id":"rPnJoNnj","state":"FOLLOWER","size":2,{fields},"pindex":24}}"#);
+            format!(r#"{{"server":{{"name":"S4"}},"data":{{"A":{{"S-R1F-AsPHRC0c":{group}}}}}}}"#)
+        };
+        for (response, is_complete) in [
+            (raftz(r#""paused":true,"committed":1,"applied":1"#), false),
+            (raftz(r#""paused":true,"committed":9,"applied":9"#), false),
+            (raftz(r#""committed":1,"applied":1"#), false),
+            (raftz(r#""committed":24,"applied":23"#), true),
+            (r#"{"data":{}}"#.to_owned(), false),
+            (r#"{"data":{"status":"unavailable","status_code":503}}"#.to_owned(), false),
+            (r#"{"data":{"status":"ok"}}"#.to_owned(), true),
+        ] {
+            let parsed = serde_json::from_str(&response).expect("JSON");
+            assert_eq!(says_complete(&parsed, Index(1), Index(24)), is_complete, "{response}");
+        }
+    }
+}

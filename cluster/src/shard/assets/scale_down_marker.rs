@@ -1,0 +1,58 @@
+//! The file that names the log which a stream or consumer gives up as it scales down to one replica.
+//!
+//! Until its own files are synced, confirmed messages or acknowledgements may be only in that log. A
+//! server that finds the file at its start replays the log first.
+
+use crate::meta::convergence::Asset;
+use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
+use jetstream::shard::Shard;
+use jetstream::store::error::{StoreError, StoreResult};
+use std::path::PathBuf;
+
+const FILE: &str = "last-log";
+
+pub(crate) struct ScaleDownMarker {
+    disk: SharedDisk,
+    /// The directory of the stream or consumer; one in memory has none.
+    dir: PathBuf,
+}
+
+impl ScaleDownMarker {
+    pub fn of(asset: &Asset, engine: &Shard) -> ScaleDownMarker {
+        let dir = match &asset.consumer {
+            Some(name) => engine.consumer_dir(&asset.account, &asset.stream, name),
+            None => engine.stream_dir(&asset.account, &asset.stream),
+        };
+        ScaleDownMarker { disk: engine.disk().clone(), dir }
+    }
+
+    /// The name of the log, if one is recorded.
+    pub fn read(&self) -> Option<String> {
+        String::from_utf8(self.disk.read(&self.dir.join(FILE)).ok()?).ok()
+    }
+
+    /// Records a log, and waits for the disk.
+    pub fn write(&self, log: &str) -> StoreResult<()> {
+        if !self.disk.exists(&self.dir) {
+            return Ok(());
+        }
+        let written =
+            self.disk.write_atomic(&self.dir.join(FILE), log.as_bytes(), Durability::Synced);
+        written.map_err(|error| StoreError::Other(error.to_string()))
+    }
+
+    /// Removes the record without waiting for the disk, which is enough while its log stays in use.
+    /// Returns whether there was one.
+    pub fn remove(&self) -> bool {
+        remove_file_if_exists(self.disk.as_ref(), &self.dir.join(FILE)).unwrap_or_default()
+    }
+
+    /// Removes the record, and waits for the disk if there was one: if it reappeared after a power loss, the remains of
+    /// a deleted log would be replayed.
+    pub fn clear(&self) {
+        if self.remove() {
+            // The next sync meets the error too.
+            let _ = self.disk.sync_dir(&self.dir);
+        }
+    }
+}

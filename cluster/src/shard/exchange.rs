@@ -1,0 +1,299 @@
+//! How the shards of a clustered server share the work.
+//!
+//! The **meta shard**, number 0, runs the meta group and holds no streams. It receives all API requests, and knows
+//! the other servers. The **stream shards** run the streams and consumers that hash to them, with their RAFT groups.
+//! A replicated message therefore touches one shard on each server, and no stream delays the meta group.
+//!
+//! A stream shard has a copy of what it needs from the meta shard: the assignments of all streams and of its own
+//! consumers, the known servers, and a [`MetaView`]. The meta shard keeps these copies current with [`ShardCommand`]s, which
+//! arrive in the order in which they were given. Requests travel as ordinary messages ([`ClusterState::forward`]).
+
+use super::api::router::Request;
+use super::control::Origin;
+use super::{ClusterContext, ClusterState, ServerShard, Settings};
+use crate::meta::nodes::{Nodes, peer_id};
+use crate::meta::{Assignments, Change};
+use crate::raft::storage::{Journal, JournalOptions};
+use crate::raft::types::PeerId;
+use jetstream::shard::{ClientId, Host, Incoming, Level, Outgoing, Shard};
+use jetstream::store::error::StoreResult;
+use jetstream::util::time::Timestamp;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The number of the meta shard.
+pub(super) const META_SHARD: usize = 0;
+/// The bytes of one account's requests that may wait for a shard. Forwarding does not pause their client, so they must
+/// stay below the size at which the shard's inbox pauses the publishers of all accounts.
+const MAX_FORWARDED_BYTES: usize = 4 << 20;
+
+/// What one shard asks another to do. The driver gives it to [`ServerShard::carry_out`] of the receiver, in order, and
+/// before any message that arrived after it.
+pub struct ShardCommand(Box<Action>);
+
+type Action = dyn FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send;
+
+/// The state that all shards of a clustered server share. Of this, a message touches only the journal.
+pub struct Shared {
+    pub(super) journal: Arc<Journal>,
+    /// The RAFT groups of streams and consumers.
+    pub(super) groups: Total,
+    /// The catch-ups that this server serves.
+    pub(super) catch_ups: Total,
+    pub(super) forwarded: Forwarded,
+    /// By shard and peer: how many more of the groups that both servers are in this one leads.
+    pub(super) surplus_leaders: Mutex<BTreeMap<usize, BTreeMap<PeerId, i64>>>,
+}
+
+/// A number to which each shard contributes its own part.
+pub(super) struct Total(Box<[AtomicUsize]>);
+
+/// The bytes of forwarded requests that wait, by receiving shard and account.
+#[derive(Default)]
+pub(super) struct Forwarded(Mutex<BTreeMap<(usize, String), usize>>);
+
+/// The meta group, as far as stream shards need to know it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct MetaView {
+    pub leader: Option<PeerId>,
+    pub members: Vec<PeerId>,
+    /// This server is the leader, and ready to serve.
+    pub is_led_here: bool,
+    /// See [`ClusterState::is_meta_leaderless`].
+    pub is_leaderless: bool,
+    /// This server has applied every assignment that a client may have been told of. Without a leader there are no
+    /// new ones.
+    pub is_current: bool,
+}
+
+/// A shard's link to the other shards.
+pub(super) struct Shards {
+    pub shared: Arc<Shared>,
+    /// Orders that the driver has not taken yet, with the numbers of their receivers.
+    outbox: Vec<(usize, ShardCommand)>,
+    /// Followed by a shard's number: the subject on which it receives forwarded requests.
+    prefix: String,
+    /// What the meta shard has last told the stream shards.
+    pub view: MetaView,
+    reported_nodes: Nodes,
+}
+
+impl Shared {
+    /// Opens the journal of the RAFT logs. `engine` is any shard of the server.
+    ///
+    /// # Errors
+    /// When the journal cannot be read.
+    pub fn open(
+        engine: &Shard,
+        settings: &Settings,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> StoreResult<Arc<Shared>> {
+        // Recovery may need the space.
+        settings.disk_reserve(engine).release();
+        let options = JournalOptions {
+            disk: engine.disk().clone(),
+            dir: settings.logs_dir(engine),
+            keys: engine.settings().keys.clone(),
+            secrets: engine.secrets().clone(),
+            spread: engine.parallel_for(),
+        };
+        let (journal, warnings) = Journal::open(options, now)?;
+        for warning in warnings {
+            out.log(Level::Warn, &warning);
+        }
+        let total = || Total((0..engine.shard().count).map(|_| AtomicUsize::new(0)).collect());
+        Ok(Arc::new(Shared {
+            journal: Arc::new(journal),
+            groups: total(),
+            catch_ups: total(),
+            forwarded: Forwarded::default(),
+            surplus_leaders: Mutex::default(),
+        }))
+    }
+}
+
+impl Total {
+    pub fn get(&self) -> usize {
+        self.0.iter().map(|part| part.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Sets a shard's part. The parts share a cache line, so an unchanged one is not written.
+    pub fn set(&self, shard: usize, value: usize) {
+        if let Some(part) = self.0.get(shard).filter(|part| part.load(Ordering::Relaxed) != value) {
+            part.store(value, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Forwarded {
+    /// Counts a request, unless its account is at the limit. Returns whether it was counted.
+    fn add(&self, shard: usize, request: &Request<'_>) -> bool {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = all.entry((shard, request.account.clone())).or_default();
+        let has_room = *bytes < MAX_FORWARDED_BYTES;
+        if has_room {
+            *bytes += size(request.message);
+        }
+        has_room
+    }
+
+    pub fn remove(&self, shard: usize, request: &Request<'_>) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Entry::Occupied(mut bytes) = all.entry((shard, request.account.clone())) {
+            *bytes.get_mut() = bytes.get().saturating_sub(size(request.message));
+            if *bytes.get() == 0 {
+                bytes.remove();
+            }
+        }
+    }
+}
+
+fn size(message: &Incoming) -> usize {
+    message.subject.len() + message.reply.len() + message.header.len() + message.payload.len()
+}
+
+impl Shards {
+    pub fn new(shared: Arc<Shared>, settings: &Settings) -> Shards {
+        Shards {
+            shared,
+            outbox: Vec::new(),
+            prefix: format!("$JSC.SHARD.{}.", peer_id(&settings.server_id)),
+            view: MetaView::default(),
+            reported_nodes: Nodes::default(),
+        }
+    }
+
+    /// The subject on which a shard receives forwarded requests.
+    pub fn subject(&self, shard: usize) -> String {
+        format!("{}{shard}", self.prefix)
+    }
+}
+
+impl ServerShard {
+    /// Takes the orders for other shards, with the numbers of their receivers.
+    pub fn take_commands(&mut self) -> Vec<(usize, ShardCommand)> {
+        let outbox = self.cluster.as_mut().map(|cluster| &mut cluster.shards.outbox);
+        outbox.map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Carries out the order of another shard.
+    pub fn carry_out(&mut self, command: ShardCommand, now: Timestamp, out: &mut dyn Host) {
+        if let Some((cluster, mut cx)) = self.split(now, out) {
+            (command.0)(cluster, &mut cx);
+            cluster.follow_assignments(&mut cx);
+        }
+    }
+}
+
+impl ClusterState {
+    pub(super) fn is_meta_shard(&self) -> bool {
+        self.shard.index == META_SHARD
+    }
+
+    /// Has another shard run `command`.
+    pub(super) fn command(
+        &mut self,
+        shard: usize,
+        command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send + 'static,
+    ) {
+        self.shards.outbox.push((shard, ShardCommand(Box::new(command))));
+    }
+
+    /// Has every stream shard run `command`.
+    pub(super) fn command_all(
+        &mut self,
+        command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Clone + Send + 'static,
+    ) {
+        self.shard.stream_shards().for_each(|shard| self.command(shard, command.clone()));
+    }
+
+    /// Passes a request to another shard, or drops it if too many of its account wait there.
+    pub(super) fn forward(&self, shard: usize, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+        let waiting = &self.shards.shared.forwarded;
+        if !waiting.add(shard, request) {
+            let text = format!(
+                "JetStream API queue limit reached, dropping requests of account '{}'",
+                request.account
+            );
+            return cx.out.warn_rate_limited(&text);
+        }
+        let (to, Incoming { subject, reply, header, payload }) =
+            (self.shards.subject(shard), request.message);
+        let message = Outgoing { to: to.as_bytes(), subject, reply, header, payload };
+        if !cx.out.send(&self.settings.system_account, ClientId::API, message) {
+            waiting.remove(shard, request);
+        }
+    }
+
+    /// Tells the stream shards of changes to the meta group and to the known servers. Runs on the meta shard.
+    pub(super) fn share_meta_state(&mut self, cx: &ClusterContext<'_>) {
+        if self.shards.reported_nodes != self.nodes {
+            self.shards.reported_nodes.clone_from(&self.nodes);
+            let nodes = self.nodes.clone();
+            self.command_all(move |shard, _| shard.nodes = nodes);
+        }
+        let is_current = self.groups.raft(self.meta.id).is_some_and(|raft| {
+            raft.leader().is_none()
+                || (raft.current(cx.time) && raft.progress().1 == raft.last().index)
+        });
+        let view = MetaView {
+            leader: self.meta.leader,
+            members: self.meta_members().to_vec(),
+            is_led_here: self.meta.leads.is_some(),
+            is_leaderless: self.is_meta_leaderless(cx.time),
+            is_current,
+        };
+        if self.shards.view != view {
+            self.shards.view = view.clone();
+            self.command_all(move |shard, _| shard.shards.view = view);
+        }
+    }
+
+    /// Sends changes of the assignments to the stream shards, which carry out those of their own streams. Runs on the
+    /// meta shard. Changes that do not come from the log are complete: they replace what the shards know.
+    pub(super) fn distribute(
+        &mut self,
+        changes: &[Change],
+        origin: Origin,
+        cx: &ClusterContext<'_>,
+    ) {
+        if changes.is_empty() && origin == Origin::Log {
+            return;
+        }
+        // Who answers for a change depends on who leads and who is online at that moment.
+        self.share_meta_state(cx);
+        let mut parts = vec![Vec::new(); self.shard.count];
+        for change in changes {
+            let (account, stream) = change.stream();
+            let holder = self.shard.holder_of(account, stream);
+            let receivers = match change {
+                Change::Stream(..) | Change::NoStream(..) => self.shard.stream_shards(),
+                Change::Consumer(..) | Change::NoConsumer(..) => holder..holder + 1,
+            };
+            receivers.for_each(|shard| parts[shard].push(change.clone()));
+        }
+        for (shard, part) in parts.into_iter().enumerate().skip(self.shard.first) {
+            if !part.is_empty() || origin != Origin::Log {
+                self.command(shard, move |shard, _| shard.take_changes(part, origin));
+            }
+        }
+    }
+
+    fn take_changes(&mut self, mut changes: Vec<Change>, origin: Origin) {
+        let assignments = self.meta.assignments_mut();
+        match origin {
+            Origin::Log => {}
+            Origin::Recovery => *assignments = Assignments::default(),
+            Origin::Unconfirmed => *assignments = Assignments::recovering(),
+        }
+        changes.iter().for_each(|change| assignments.follow(change));
+        changes.retain(|change| {
+            let (account, stream) = change.stream();
+            self.shard.holds(account, stream)
+        });
+        self.queue_changes(changes, origin);
+    }
+}

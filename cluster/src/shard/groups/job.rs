@@ -1,0 +1,118 @@
+//! Jobs that run outside the thread that holds the engine.
+
+use super::GroupWork;
+use crate::raft::storage::{GroupLog, Journal, LogOptions};
+use crate::raft::types::{Found, Index, LogEvent, LogRead, PeerId, Recovered, Snapshot};
+use jetstream::shard::Job;
+use jetstream::store::error::StoreResult;
+use jetstream::util::time::Timestamp;
+use std::sync::Arc;
+
+/// A job that takes long or waits for the disk.
+pub struct Work(pub(crate) Kind);
+
+pub(crate) enum Kind {
+    /// A job for this server's streams.
+    Streams(Job),
+    /// A job for RAFT groups.
+    Groups(GroupWork),
+}
+
+impl Work {
+    /// As [`Job::computes`].
+    pub fn computes(&self) -> bool {
+        matches!(&self.0, Kind::Streams(job) if job.computes())
+    }
+
+    /// Runs the job.
+    pub fn run(&mut self) {
+        match &mut self.0 {
+            Kind::Streams(job) => job.run(),
+            Kind::Groups(work) => work.run(),
+        }
+    }
+}
+
+type Opened = (GroupLog, Recovered, Option<Arc<Snapshot>>);
+
+/// A job that opens a group's log.
+pub(crate) struct Opening {
+    id: u64,
+    options: LogOptions,
+    now: Timestamp,
+    /// The log has failed, and may lack writes that only the journal has.
+    has_failed: bool,
+    opened: Option<StoreResult<Opened>>,
+}
+
+impl Opening {
+    pub fn new(id: u64, options: LogOptions, now: Timestamp) -> Opening {
+        Opening { id, options, now, has_failed: false, opened: None }
+    }
+
+    /// The same for a log that has failed.
+    pub fn again(id: u64, options: LogOptions, now: Timestamp) -> Opening {
+        Opening { has_failed: true, ..Opening::new(id, options, now) }
+    }
+
+    /// Replays the journal into the log first, if that has failed at the server's start.
+    pub fn replay_if_behind(&mut self, journal: &Journal) {
+        self.has_failed |= journal.is_behind(self.name()).is_some();
+    }
+
+    /// The group's id.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The group's name.
+    pub fn name(&self) -> &str {
+        &self.options.group
+    }
+
+    pub fn options(&self) -> &LogOptions {
+        &self.options
+    }
+
+    pub fn run(&mut self) {
+        let replayed =
+            if self.has_failed { Journal::replay_into(&self.options, self.now) } else { Ok(()) };
+        self.opened = Some(replayed.and_then(|()| open(self.options.clone(), self.now)));
+    }
+
+    /// Returns the group id and the result.
+    pub fn finish(self) -> (u64, StoreResult<Opened>) {
+        let not_run = || Err(jetstream::store::error::StoreError::Closed);
+        (self.id, self.opened.unwrap_or_else(not_run))
+    }
+}
+
+/// Opens a log, and reads the snapshot that its group's state begins with.
+fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
+    let (mut log, recovered) = GroupLog::open(options, now)?;
+    let start = recovered.snapshot.index;
+    if start == Index(0) {
+        return Ok((log, recovered, None));
+    }
+    log.read(LogRead {
+        peer: PeerId([0; 8]),
+        from: Index(0),
+        through: start,
+        max_bytes: usize::MAX,
+    });
+    let events = log.begin(now).map(|mut job| {
+        job.run();
+        log.finish(job)
+    });
+    let snapshot = events.into_iter().flatten().find_map(|event| match event {
+        LogEvent::Read(outcome) => match outcome.found {
+            Found::Snapshot(snapshot) => Some(snapshot),
+            _ => None,
+        },
+        _ => None,
+    });
+    match snapshot {
+        Some(snapshot) => Ok((log, recovered, Some(snapshot))),
+        None => Err(jetstream::store::error::StoreError::CorruptState),
+    }
+}

@@ -1,0 +1,124 @@
+//! The entries of a RAFT group that are in its log but not yet handed to its owner.
+//!
+//! The newest entries stay in memory until they are handed over. Older ones are read from the log again, so an
+//! owner that is far behind costs no memory.
+
+use crate::raft::types::{Index, LogWrite, Record};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Bytes of the newest entries that are kept.
+const KEPT_BYTES: usize = 32 << 20;
+
+/// A group's unapplied entries; see the module documentation.
+pub(crate) struct Unapplied {
+    /// Committed entries that were read from the log; they directly follow `handed_over`.
+    read: VecDeque<Arc<Record>>,
+    /// The end of the log, without gaps.
+    newest: VecDeque<Arc<Record>>,
+    newest_bytes: usize,
+    committed: Index,
+    handed_over: Index,
+}
+
+fn index_of(record: &Record) -> Index {
+    record.entry.position().index
+}
+
+fn size_of(record: &Record) -> usize {
+    record.entry.entries.iter().map(|entry| entry.data.len() + 64).sum()
+}
+
+impl Unapplied {
+    /// The owner has everything up to `index`.
+    pub fn after(index: Index) -> Unapplied {
+        let (read, newest) = (VecDeque::new(), VecDeque::new());
+        Unapplied { read, newest, newest_bytes: 0, committed: index, handed_over: index }
+    }
+
+    /// The last entry handed to the owner.
+    pub fn handed_over(&self) -> Index {
+        self.handed_over
+    }
+
+    pub fn commit(&mut self, index: Index) {
+        self.committed = self.committed.max(index);
+    }
+
+    /// A snapshot replaces the entries up to `index`. False if the owner has them all.
+    pub fn restore(&mut self, index: Index) -> bool {
+        let is_ahead = index > self.handed_over;
+        if is_ahead {
+            *self = Unapplied::after(index);
+        }
+        is_ahead
+    }
+
+    /// Follows a write to the log. Returns the bytes that it appends.
+    pub fn record(&mut self, write: &LogWrite) -> usize {
+        match write {
+            LogWrite::Append(record) => {
+                if self.newest.back().is_some_and(|last| index_of(last).next() != index_of(record))
+                {
+                    (self.newest, self.newest_bytes) = (VecDeque::new(), 0);
+                }
+                let size = size_of(record);
+                while self.newest_bytes > KEPT_BYTES && self.pop_oldest().is_some() {}
+                self.newest_bytes += size;
+                self.newest.push_back(record.clone());
+                return size;
+            }
+            LogWrite::Truncate(last) => {
+                while self.newest.back().is_some_and(|record| index_of(record) > *last)
+                    && let Some(record) = self.newest.pop_back()
+                {
+                    self.newest_bytes -= size_of(&record);
+                }
+            }
+            LogWrite::Install(_) => (self.newest, self.newest_bytes) = (VecDeque::new(), 0),
+            _ => {}
+        }
+        0
+    }
+
+    fn pop_oldest(&mut self) -> Option<Arc<Record>> {
+        let record = self.newest.pop_front()?;
+        self.newest_bytes -= size_of(&record);
+        Some(record)
+    }
+
+    /// The next committed entry, if it is in memory.
+    pub fn take(&mut self) -> Option<Arc<Record>> {
+        let next = self.handed_over.next();
+        while self.newest.front().is_some_and(|record| index_of(record) < next) {
+            self.pop_oldest();
+        }
+        if next > self.committed {
+            return None;
+        }
+        let record = match self.read.pop_front() {
+            Some(record) => record,
+            None if index_of(self.newest.front()?) == next => self.pop_oldest()?,
+            None => return None,
+        };
+        self.handed_over = next;
+        Some(record)
+    }
+
+    /// The committed entries that have to be read from the log when [`Unapplied::take`] has none.
+    pub fn missing(&self) -> Option<(Index, Index)> {
+        let kept = self.newest.front().map_or(self.committed, |record| index_of(record).before());
+        let (from, through) = (self.handed_over.next(), kept.min(self.committed));
+        (from <= through).then_some((from, through))
+    }
+
+    /// Adds entries that were read from the log.
+    pub fn add_read(&mut self, records: Vec<Arc<Record>>) {
+        for record in records {
+            let last = self.read.back().map_or(self.handed_over, |last| index_of(last));
+            if index_of(&record) == last.next() {
+                self.read.push_back(record);
+            }
+        }
+    }
+}

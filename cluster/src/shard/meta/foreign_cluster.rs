@@ -1,0 +1,82 @@
+//! Keeps the meta group apart from that of another cluster, which a wrong route has brought within reach.
+//!
+//! All meta groups have one name, and RAFT's messages do not say which cluster they belong to. A member that followed
+//! the other leader would take its assignments, and give up its own streams. So a member ignores leaders and candidates
+//! that are not in its group while its own leader lives. It cannot ignore them for good: it may have missed the entry
+//! that added them.
+
+use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
+use crate::raft::{State, Time};
+use crate::shard::{ClusterContext, ClusterState};
+use jetstream::shard::{Incoming, Level};
+
+/// For how many heartbeats a stranger is ignored without a sign of the group's own leader. That is less than an
+/// election timeout, so a member that is merely behind disturbs nobody.
+const TIMEOUT: u32 = 3;
+/// After this many ignored entries or heartbeats the log tells of the other cluster, and again after ten times as many.
+const REPORT_AFTER: u32 = 10;
+
+/// What this server has heard from outside its meta group.
+#[derive(Default)]
+pub(crate) struct ForeignPeers {
+    /// When the first stranger spoke after the last sign of the group's own leader.
+    since: Option<Time>,
+    ignored: u32,
+}
+
+/// The leader or candidate behind a message, and whether it leads. Inquiries and empty candidates do no harm.
+fn claimant(message: &Incoming) -> Option<(PeerId, bool)> {
+    if message.subject.starts_with(b"$NRG.AE.") {
+        let record = Record::decode(message.payload.clone()).ok()?;
+        Some((record.entry.leader.filter(|_| record.entry.leader_term() > Term(0))?, true))
+    } else if message.subject.starts_with(b"$NRG.V.") {
+        let request = VoteRequest::decode(&message.payload).ok()?;
+        (request.last.index > Index(0)).then_some((request.candidate, false))
+    } else {
+        None
+    }
+}
+
+impl ClusterState {
+    /// Whether a message for a group is one that the meta group must not see.
+    pub(crate) fn ignores_foreign_peer(
+        &mut self,
+        id: u64,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if id != self.meta.id {
+            return false;
+        }
+        let (Some(raft), Some((peer, leads))) = (self.groups.raft(id), claimant(message)) else {
+            return false;
+        };
+        let (members, foreign_peers) = (raft.members(), &mut self.foreign_peers);
+        if members.peers.contains(&peer) || raft.leader() == Some(peer) {
+            foreign_peers.since = foreign_peers.since.filter(|_| !leads);
+            return false;
+        }
+        // A server that has never been in a whole group follows whoever leads.
+        if raft.last().index == Index(0) || members.peers.len() < members.cluster_size as usize {
+            return false;
+        }
+        if raft.state() == State::Leader {
+            foreign_peers.since = None;
+        }
+        if cx.time
+            >= *foreign_peers.since.get_or_insert(cx.time) + self.settings.raft.heartbeat * TIMEOUT
+        {
+            return false;
+        }
+        foreign_peers.ignored = (foreign_peers.ignored + u32::from(leads)) % (10 * REPORT_AFTER);
+        if leads && foreign_peers.ignored == REPORT_AFTER {
+            let text = format!(
+                "JetStream ignores the metadata leader {}, which is not in this meta group: \
+                 remove the routes between the two clusters",
+                self.nodes.names(&[peer]),
+            );
+            cx.out.log(Level::Error, &text);
+        }
+        true
+    }
+}

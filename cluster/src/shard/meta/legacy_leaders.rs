@@ -1,0 +1,221 @@
+//! Finishes changes of peers that wait for a group leader of version 2.14.
+//!
+//! Such a leader ignores a desired state. A Go meta leader of version 2.15 writes one regardless, and a group can
+//! elect an old peer while it has one. So the meta leader asks the old peers of every group with a desired state
+//! whether they lead it, and rewrites the assignment if one does. It asks for `RAFTZ`, because an old follower whose
+//! stream scales to one replica calls itself the leader in the stream's info.
+
+use crate::meta::assignment::StreamAssignment;
+use crate::meta::convergence::Asset;
+use crate::meta::group::{Group, peer_of};
+use crate::meta::op::Op;
+use crate::meta::placement::shuffle;
+use crate::meta::planner::group_name;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::shard::control::asset;
+use crate::shard::{ClusterContext, ClusterState};
+use jetstream::shard::{ClientId, Level, Outgoing};
+use serde::Deserialize;
+use serde_json::json;
+use std::collections::BTreeMap;
+
+/// How often the meta leader looks for such groups.
+const INTERVAL: Time = Time::from_secs(2);
+/// The maximum number of groups that it asks about at a time.
+const MAX_REQUESTED: usize = 64;
+/// The token of a reply subject that marks the replies.
+pub(crate) const REPLY_TOKEN: &str = "leader";
+
+/// The meta leader's latest round of questions.
+#[derive(Default)]
+pub(crate) struct LegacyLeaders {
+    due: Time,
+    /// The reply subject of a question ends with the index of its asset.
+    requested: Vec<Asset>,
+}
+
+/// A reply to `RAFTZ`: groups by account and name.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Raftz {
+    data: BTreeMap<String, BTreeMap<String, RaftzGroup>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RaftzGroup {
+    id: String,
+    state: String,
+    applied: u64,
+    pindex: u64,
+}
+
+impl ClusterState {
+    pub(crate) fn tick_legacy_leaders(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.meta.leads.is_none() || cx.time < self.control.legacy_leaders.due {
+            return;
+        }
+        self.control.legacy_leaders.due = cx.time + INTERVAL;
+        let mut groups = self.changing_groups_with_old_peers();
+        // Groups that take long under a new leader must not keep the others from being asked.
+        shuffle(&mut groups, &mut self.random);
+        groups.truncate(MAX_REQUESTED);
+        for (index, (asset, group)) in groups.iter().enumerate() {
+            match group.peers[..] {
+                // Version 2.14 runs no RAFT group for a single peer.
+                [only] => self.rewrite_for_legacy_leader(asset, only, cx),
+                _ => self.query_legacy_peers(index, &asset.account, group, cx),
+            }
+        }
+        self.control.legacy_leaders.requested =
+            groups.into_iter().map(|(asset, _)| asset).collect();
+    }
+
+    fn changing_groups_with_old_peers(&self) -> Vec<(Asset, Group)> {
+        let mut found = Vec::new();
+        let has_old = |group: &Group| group.peers.iter().any(|peer| self.is_old(*peer));
+        for stream in self.meta.planned().all() {
+            let parent = &stream.assignment;
+            if !has_old(&parent.group) || stream.offline_reason().is_some() {
+                continue;
+            }
+            let consumers = stream.consumers.values().map(|c| (Some(c.name.as_str()), &c.group));
+            for (consumer, group) in consumers.chain([(None, &parent.group)]) {
+                if group.desired.is_some() && has_old(group) {
+                    found.push((asset(parent.account(), parent.name(), consumer), group.clone()));
+                }
+            }
+        }
+        found
+    }
+
+    fn query_legacy_peers(
+        &self,
+        index: usize,
+        account: &str,
+        group: &Group,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let body = json!({ "account": account, "group": group.name }).to_string();
+        let reply = format!("{}{REPLY_TOKEN}.{index}", self.control.migrations.inbox);
+        let old = group.peers.iter().filter(|peer| self.is_old(**peer));
+        for node in old.filter_map(|peer| self.nodes.get(*peer)) {
+            let subject = format!("$SYS.REQ.SERVER.{}.RAFTZ", node.server_id);
+            let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
+            let request = Outgoing { reply: reply.as_bytes(), ..request };
+            cx.out.send(&self.settings.system_account, ClientId::API, request);
+        }
+    }
+
+    /// Handles an old peer's `RAFTZ`. A reply from an earlier round names another group, and is ignored.
+    pub(crate) fn legacy_peer_replied(
+        &mut self,
+        index: &str,
+        response: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let requested =
+            index.parse().ok().and_then(|n: usize| self.control.legacy_leaders.requested.get(n));
+        let Some(asset) = requested.cloned() else { return };
+        let Some(stream) = self.meta.planned().stream(&asset.account, &asset.stream) else {
+            return;
+        };
+        let group = match &asset.consumer {
+            None => Some(&stream.assignment.group),
+            Some(name) => stream.consumers.get(name).map(|consumer| &consumer.group),
+        };
+        let Some(group) = group.filter(|group| group.desired.is_some()) else { return };
+        let response: Raftz = serde_json::from_slice(response).unwrap_or_default();
+        let raft = response.data.values().find_map(|groups| groups.get(&group.name));
+        let Some(raft) = raft.filter(|raft| raft.state == "LEADER") else { return };
+        let Some(leader) = peer_of(&raft.id).filter(|peer| group.has(*peer)) else { return };
+        if asset.consumer.is_some() || stream.assignment.replicas() > 1 {
+            self.rewrite_for_legacy_leader(&asset, leader, cx);
+        } else if raft.applied >= raft.pindex {
+            let stream = stream.assignment.clone();
+            self.leave_stream_to_legacy_leader(&stream, leader, cx);
+        }
+    }
+
+    /// Proposes an asset's change of peers again, in the form of version 2.14.
+    fn rewrite_for_legacy_leader(
+        &mut self,
+        asset: &Asset,
+        leader: PeerId,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Ok(stream) = self.planned_stream(&asset.account, &asset.stream) else { return };
+        if let Some(name) = &asset.consumer {
+            let Ok(mut consumer) = self.planned_consumer(&asset.account, &asset.stream, name)
+            else {
+                return;
+            };
+            let Some(desired) = &consumer.group.desired else { return };
+            // Its stream goes first.
+            if !desired.peers.iter().all(|peer| stream.group.has(*peer)) {
+                return;
+            }
+            (consumer.reply, consumer.state) = (String::new(), None);
+            self.propose_consumer_change(consumer, cx);
+        } else {
+            let mut group = stream.group.clone();
+            let Some(desired) = &mut group.desired else { return };
+            // The leader may have reduced its RAFT group to the last peers already.
+            let last = stream.group.peers.iter().rev().take(stream.replicas()).rev();
+            let can_stay =
+                |peer: &PeerId| desired.peers.contains(peer) && self.nodes.is_online(*peer);
+            if desired.scale_down && last.clone().all(can_stay) {
+                (desired.peers, desired.scale_down) = (last.copied().collect(), false);
+            }
+            self.propose_stream_change(stream.with_group(group), cx);
+        }
+        self.log_rewrite(asset, leader, cx);
+    }
+
+    /// Ends the way of a stream to a single replica on its old leader. That server stops replicating when it gets an
+    /// assignment with one replica, so no other peer may have its latest messages. Another such assignment would make
+    /// it replicate again after a gap: the stream's stays as it is until the consumers have arrived.
+    fn leave_stream_to_legacy_leader(
+        &mut self,
+        old: &StreamAssignment,
+        leader: PeerId,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let mut group = old.group.clone();
+        let Some(desired) = &mut group.desired else { return };
+        if !desired.peers.contains(&leader) {
+            // It is handing over to the peer that stays.
+            return;
+        }
+        (desired.peers, desired.scale_down) = (vec![leader], false);
+        let mut ops = self.remap_with_desired_states(&old.with_group(group.clone()));
+        for op in &mut ops {
+            // Both forms at once: without a desired state, a new leader of a consumer would wait for its stream.
+            if let Op::AssignConsumer(consumer) = op {
+                let desired = consumer.group.desired.clone();
+                self.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, 1));
+                consumer.group.desired = desired;
+            }
+        }
+        let stream = self.meta.planned().stream(old.account(), old.name());
+        let mut consumers = stream.into_iter().flat_map(|stream| stream.consumers.values());
+        if ops.is_empty() && consumers.all(|consumer| consumer.group.peers == [leader]) {
+            // A new name makes the leader close its RAFT group.
+            group.name = group_name('S', 1, group.storage, &mut self.random);
+            old.group.target_cluster().clone_into(&mut group.cluster);
+            (group.peers, group.preferred, group.desired) = (vec![leader], None, None);
+            ops.push(Op::UpdateStream(old.with_group(group)));
+            self.log_rewrite(&asset(old.account(), old.name(), None), leader, cx);
+        }
+        self.propose_ops(ops, cx);
+    }
+
+    fn log_rewrite(&self, asset: &Asset, leader: PeerId, cx: &mut ClusterContext<'_>) {
+        let name = self.nodes.name(leader);
+        let text = format!(
+            "JetStream cluster continues the change of peers of {asset} as version 2.14 does, because {name} leads it"
+        );
+        cx.out.log(Level::Info, &text);
+    }
+}

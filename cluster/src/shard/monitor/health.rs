@@ -1,0 +1,318 @@
+//! Whether this server's part of the cluster is ready, as `/healthz` reports it.
+//!
+//! The check only reads: it never repairs anything. Its texts are those of the reference. Where servers are
+//! missing, their names follow after a colon.
+//!
+//! Unlike the reference, a replica whose group has no leader is not healthy: a rolling restart that went on at that
+//! moment could take the group's quorum away.
+
+use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::assignments::Stream;
+use crate::meta::group::Group;
+use crate::raft::{State, Time};
+use crate::shard::assets::local_id;
+use crate::shard::control::asset;
+use crate::shard::{ClusterState, ServerShard};
+use jetstream::quote::quote;
+use jetstream::shard::{Shard, StoredStreams, Unhealthy};
+use jetstream::util::time::Timestamp;
+use std::ops::Bound::{Included, Unbounded};
+
+/// A consumer that was created within this time need not run yet. Clients create consumers all the time, and each
+/// would fail a readiness probe until it has a leader.
+const NEW_CONSUMER: Time = Time::from_secs(5);
+/// A stream replica counts as current for this long after it last was: a busy follower is often an entry behind.
+const RECENTLY: Time = Time::from_secs(1);
+
+/// The maximum number of streams and consumers that one call checks.
+const MAX_CHECKED_PER_TURN: usize = 512;
+
+/// The progress of [`ServerShard::check_assets`] on one shard.
+#[derive(Default)]
+pub struct HealthCheck {
+    /// The problems so far, ordered by account, stream and consumer.
+    pub problems: Vec<Unhealthy>,
+    /// Whether everything is checked.
+    pub is_done: bool,
+    /// The account, the stream and the consumer to go on with. Without a consumer, the stream itself is next.
+    next: [String; 3],
+}
+
+impl HealthCheck {
+    fn pause_at(&mut self, next: [&str; 3]) {
+        (self.next, self.is_done) = (next.map(str::to_owned), false);
+    }
+}
+
+impl ServerShard {
+    /// Why the meta layer of this server is not ready; `None` if it is, and on any shard but the meta shard.
+    pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
+        let cluster = self.meta_shard()?;
+        cluster.meta_problem(now.saturating_since(cluster.since))
+    }
+
+    /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An empty name
+    /// stands for all. A server of a cluster ignores `stored`, and checks a bounded part in each call: the caller repeats it
+    /// until `check` is done.
+    pub fn check_assets(
+        &self,
+        names: [&str; 3],
+        stored: &StoredStreams,
+        check: &mut HealthCheck,
+        now: Timestamp,
+    ) {
+        check.is_done = true;
+        let Some(cluster) = self.cluster.as_deref() else {
+            check.problems = self.engine.check_assets(names, stored).err().unwrap_or_default();
+            return;
+        };
+        let time = now.saturating_since(cluster.since);
+        Check { cluster, engine: &self.engine, now, time }.assets(names, check);
+    }
+}
+
+impl ClusterState {
+    fn meta_problem(&self, time: Time) -> Option<String> {
+        let raft = self.groups.raft(self.meta.id);
+        let is_closed = raft.is_some_and(|raft| raft.state() == State::Closed);
+        if let Some(error) = &self.meta.failure {
+            let step = if is_closed || raft.is_none() { "write" } else { "apply" };
+            return Some(format!("JetStream meta layer {step} error: {error}"));
+        }
+        if is_closed {
+            return Some("JetStream meta layer is not running".to_owned());
+        }
+        let has_leader = raft.is_some_and(|raft| raft.leader().is_some());
+        let text = if self.meta.assignments().is_recovering() {
+            "JetStream is still recovering meta layer"
+        } else if !has_leader {
+            "JetStream has not established contact with a meta leader"
+        } else if raft.is_some_and(|raft| !raft.current(time) || raft.damaged()) {
+            "JetStream is not current with the meta leader"
+        } else {
+            return None;
+        };
+        Some(if has_leader {
+            format!("{text}{}", self.awaited_peers(self.meta.id))
+        } else {
+            format!("{text}: {}", self.quorum_report())
+        })
+    }
+
+    /// A message suffix naming the peers that a damaged member must hear from; empty if there are none.
+    fn awaited_peers(&self, id: u64) -> String {
+        let awaited = self.groups.raft(id).map(|raft| raft.waits_for()).unwrap_or_default();
+        if awaited.is_empty() {
+            return String::new();
+        }
+        format!(
+            ": its log is damaged or empty, and it has to hear from {}; \
+             remove the servers that are lost for good",
+            self.nodes.names(&awaited)
+        )
+    }
+}
+
+/// One health check of the assigned streams and consumers.
+struct Check<'a> {
+    cluster: &'a ClusterState,
+    engine: &'a Shard,
+    now: Timestamp,
+    time: Time,
+}
+
+impl Check<'_> {
+    fn assets(&self, names: [&str; 3], check: &mut HealthCheck) {
+        let ([account, stream, _], shard) = (names, self.cluster.shard);
+        if self.cluster.is_meta_shard() || !(stream.is_empty() || shard.holds(account, stream)) {
+            return;
+        }
+        let streams = match self.selected_streams(names) {
+            Ok(streams) => streams,
+            Err(not_found) => return check.problems.push(not_found),
+        };
+        let [from_account, from_stream, from_consumer] = std::mem::take(&mut check.next);
+        let from = (from_account.as_str(), from_stream.as_str());
+        let start =
+            streams.partition_point(|it| (it.assignment.account(), it.assignment.name()) < from);
+        let mut left = MAX_CHECKED_PER_TURN;
+        for stream in streams.into_iter().skip(start) {
+            let assignment = &stream.assignment;
+            if !assignment.group.has(self.cluster.own)
+                || !shard.holds(assignment.account(), assignment.name())
+                || assignment.restore_state.is_some()
+                || stream.offline_reason().is_some()
+            {
+                continue;
+            }
+            let (account, name) = (assignment.account(), assignment.name());
+            let Some(rest) = left.checked_sub(1) else {
+                return check.pause_at([account, name, ""]);
+            };
+            left = rest;
+            let problems = &mut check.problems;
+            if !self.engine.is_enabled(account) {
+                if problems.last().is_none_or(|last| last.account != account) {
+                    let text = format!(
+                        "JetStream can not lookup account {}: account missing",
+                        quote(account)
+                    );
+                    problems.push(Unhealthy::new(false, [account, "", ""], text));
+                }
+            } else if let Some(why) = self.stream_problem(assignment) {
+                let text = format!("JetStream stream '{account} > {name}' is not current: {why}");
+                problems.push(Unhealthy::new(false, [account, name, ""], text));
+            } else {
+                let first = if (account, name) == from { from_consumer.as_str() } else { "" };
+                if let Some(next) = self.consumers(stream, names[2], first, &mut left, problems) {
+                    return check.pause_at([account, name, next]);
+                }
+            }
+        }
+    }
+
+    /// The streams that the request names. What is not assigned to this server counts as not found.
+    fn selected_streams(&self, names: [&str; 3]) -> Result<Vec<&Stream>, Unhealthy> {
+        let [account, stream, consumer] = names;
+        let (assignments, own) = (self.cluster.meta.assignments(), self.cluster.own);
+        if account.is_empty() {
+            return Ok(assignments.all().collect());
+        }
+        if assignments.streams(account).next().is_none() {
+            return Err(Unhealthy::not_found([account, "", ""]));
+        }
+        if stream.is_empty() {
+            return Ok(assignments.streams(account).collect());
+        }
+        let found = assignments.stream(account, stream);
+        let found = found.filter(|found| found.assignment.group.has(own));
+        let found = found.ok_or_else(|| Unhealthy::not_found([account, stream, ""]))?;
+        if consumer.is_empty() || found.consumers.get(consumer).is_some_and(|c| c.group.has(own)) {
+            Ok(vec![found])
+        } else {
+            Err(Unhealthy::not_found(names))
+        }
+    }
+
+    /// Checks consumers from `first` on, while any are `left` for this call. Returns the one to go on with.
+    fn consumers<'a>(
+        &self,
+        stream: &'a Stream,
+        only: &str,
+        first: &str,
+        left: &mut usize,
+        problems: &mut Vec<Unhealthy>,
+    ) -> Option<&'a str> {
+        let (account, parent) = (stream.assignment.account(), stream.assignment.name());
+        let range = if only.is_empty() {
+            (Included(first), Unbounded)
+        } else {
+            (Included(only), Included(only))
+        };
+        for (name, consumer) in stream.consumers.range::<str, _>(range) {
+            let Some(rest) = left.checked_sub(1) else { return Some(name) };
+            *left = rest;
+            if consumer.group.has(self.cluster.own)
+                && let Some(why) = self.consumer_problem(consumer)
+            {
+                let text = format!(
+                    "JetStream consumer '{account} > {parent} > {name}' is not current: {why}"
+                );
+                problems.push(Unhealthy::new(false, [account, parent, name], text));
+            }
+        }
+        None
+    }
+
+    fn stream_problem(&self, assignment: &StreamAssignment) -> Option<String> {
+        let Check { cluster, engine, time, .. } = *self;
+        let stream = asset(assignment.account(), assignment.name(), None);
+        if let Some(error) = cluster.control.failures.get(&stream) {
+            return Some(format!("stream assignment error: {error}"));
+        }
+        let Some(local) = local_id(&stream, engine) else {
+            return Some("stream not found".to_owned());
+        };
+        if let Some(error) = engine.stream(local).and_then(|stream| stream.trouble()) {
+            return Some(format!("stream write error: {error}"));
+        }
+        if !assignment.group.is_replicated() {
+            return None;
+        }
+        let found = cluster
+            .groups_of
+            .get(&local)
+            .and_then(|id| Some((*id, cluster.stream_replicas.get(id)?)));
+        let Some((id, replica)) = found else { return Some("group node missing".to_owned()) };
+        if let Some(error) = &replica.failure {
+            return Some(self.write_error(id, "stream", error));
+        }
+        if let Some((first, last)) = engine.stream(local).and_then(|stream| stream.lost()) {
+            return Some(format!(
+                "stream awaits the repair of messages between {first} and {last}"
+            ));
+        }
+        let progress = &replica.progress;
+        if progress.catch_up.is_some() || progress.snapshot.is_some() {
+            return Some("stream catching up".to_owned());
+        }
+        if progress.current_at.is_some_and(|at| time < at + RECENTLY) {
+            return None;
+        }
+        self.group_problem(id, &assignment.group, replica.leads.is_some())
+    }
+
+    fn consumer_problem(&self, assignment: &ConsumerAssignment) -> Option<String> {
+        let Check { cluster, engine, now, .. } = *self;
+        let consumer = asset(assignment.account(), &assignment.stream, Some(&assignment.name));
+        if let Some(error) = cluster.control.failures.get(&consumer) {
+            return Some(format!("consumer assignment error: {error}"));
+        }
+        let id = cluster.group_of(&consumer, engine);
+        let found = id.and_then(|id| Some((id, cluster.consumers.get(&id)?)));
+        if let Some((id, replica)) = found
+            && let Some(error) = &replica.failure
+        {
+            return Some(self.write_error(id, "consumer", error));
+        }
+        let created = assignment.created.to_timestamp();
+        if created > cluster.since && now.saturating_since(created) < NEW_CONSUMER {
+            return None;
+        }
+        match found {
+            Some((id, replica)) => {
+                self.group_problem(id, &assignment.group, replica.leads.is_some())
+            }
+            None if local_id(&consumer, engine).is_none() => Some("consumer not found".to_owned()),
+            None => assignment.group.is_replicated().then(|| "group node missing".to_owned()),
+        }
+    }
+
+    /// Blames the RAFT log if that has failed, and the store of the stream or consumer otherwise.
+    fn write_error(&self, id: u64, kind: &str, error: &str) -> String {
+        let has_log =
+            self.cluster.groups.raft(id).is_some_and(|raft| raft.state() != State::Closed);
+        format!("{} write error: {error}", if has_log { kind } else { "node" })
+    }
+
+    /// `leads` is set once a leader has applied its whole log.
+    fn group_problem(&self, id: u64, group: &Group, leads: bool) -> Option<String> {
+        let Check { cluster, time, .. } = *self;
+        let Some(raft) = cluster.groups.raft(id) else {
+            return Some("group node missing".to_owned());
+        };
+        let is_current = match raft.state() {
+            State::Leader => leads,
+            _ => raft.leader().is_some() && raft.current(time) && !raft.damaged(),
+        };
+        if is_current {
+            return None;
+        }
+        let mut details = cluster.awaited_peers(id);
+        let offline = cluster.offline_peers(group);
+        if details.is_empty() && raft.leader().is_none() && !offline.is_empty() {
+            details = format!(": no leader; missing: {}", cluster.nodes.names(&offline));
+        }
+        Some(format!("group node unhealthy{details}"))
+    }
+}

@@ -1,0 +1,148 @@
+//! The `cluster` object in the info of streams and consumers.
+
+use crate::meta::assignment::Requester;
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use crate::shard::assets::local_id;
+use crate::shard::{ClusterContext, ClusterState};
+use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
+use jetstream::shard::{Shard, StreamView};
+
+/// A replica that has been silent this long is not current, whatever its last known lag.
+const SILENT: Time = Time::from_secs(10);
+
+impl ClusterState {
+    /// Gives the engine the cluster details for a local asset's next info response. Alternates are listed only for a
+    /// `client`.
+    pub(crate) fn show_asset(
+        &self,
+        asset: &Asset,
+        client: Option<&Requester>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(local) = local_id(asset, cx.engine) else { return };
+        let cluster = self.cluster_info(asset, cx.engine, cx.time);
+        if asset.consumer.is_some() {
+            return cx.engine.show_consumer(local, cluster);
+        }
+        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else {
+            return;
+        };
+        let config = &stream.assignment.stream.config;
+        let view = StreamView {
+            cluster,
+            consumers: stream.consumers.len() as u64,
+            alternates: client.map(|client| self.alternates(asset, client)).unwrap_or_default(),
+            placement: config.placement.clone(),
+            retention: config.retention,
+        };
+        cx.engine.show_stream(local, view);
+    }
+
+    /// A stream and its mirrors, the nearest to the client first; nothing if it has no mirror.
+    fn alternates(&self, stream: &Asset, client: &Requester) -> Vec<Alternate> {
+        let all = self.meta.assignments().streams(&stream.account).map(|found| &found.assignment);
+        let related = all.filter(|other| other.stream.unsupported().is_none()).filter(|other| {
+            let mirror = other.stream.config.mirror.as_ref();
+            other.name() == stream.stream
+                || mirror.is_some_and(|origin| origin.name == stream.stream)
+        });
+        let mut alternates: Vec<Alternate> = related
+            .map(|other| Alternate {
+                name: other.name().to_owned(),
+                domain: self.settings.domain.clone(),
+                cluster: other.group.cluster.clone(),
+            })
+            .collect();
+        let nearest = self.nearest_clusters(client);
+        alternates.sort_by_key(|alternate| {
+            nearest.iter().position(|cluster| *cluster == alternate.cluster).unwrap_or(usize::MAX)
+        });
+        if alternates.len() > 1 { alternates } else { Vec::new() }
+    }
+
+    /// The peers of an asset as this server sees them.
+    pub(crate) fn cluster_info(&self, asset: &Asset, engine: &Shard, now: Time) -> ClusterInfo {
+        let name = self.settings.cluster.clone();
+        let running =
+            self.group_of(asset, engine).and_then(|id| Some((id, self.control.assets.get(id)?)));
+        let (Some((id, running)), Some((group, _))) = (running, self.assigned_group(asset)) else {
+            return ClusterInfo {
+                name,
+                leader: self.settings.server_name.clone(),
+                ..ClusterInfo::default()
+            };
+        };
+        let leader = self.groups.raft(id).and_then(|raft| raft.leader());
+        let leader = leader.filter(|_| !self.groups.is_isolated_leader(id, now));
+        let mut replicas = self.replica_infos(id, &group.peers, now);
+        replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
+        ClusterInfo {
+            name,
+            raft_group: running.group.clone(),
+            leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
+            leader_since: leader.and(running.leads).map(|(_, since)| since),
+            system_account: self.groups.traffic_account(id) == self.settings.system_account,
+            traffic_account: self.groups.traffic_account(id).to_owned(),
+            replicas,
+            desired: self.desired_info(id, group).map(Box::new),
+        }
+    }
+
+    /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others' progress.
+    pub(crate) fn replica_infos(&self, id: u64, peers: &[PeerId], now: Time) -> Vec<ReplicaInfo> {
+        let raft = self.groups.raft(id);
+        let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
+        let leader = raft.and_then(|raft| raft.leader());
+        let info = |peer: &PeerId| {
+            let found = progress.iter().find(|replica| replica.peer == *peer);
+            let silence = found.map(|found| now.saturating_sub(found.last_seen));
+            let lag = self
+                .catch_up_lag(id, &peer.to_string())
+                .or(found.map(|found| found.lag))
+                .unwrap_or(0);
+            let is_member = raft.is_some_and(|raft| raft.members().peers.contains(peer));
+            let keeps_up = lag == 0 && silence.is_some_and(|silence| silence < SILENT);
+            let info = self.peer_info(*peer);
+            ReplicaInfo {
+                current: leader == Some(*peer) || (is_member && keeps_up && !info.offline),
+                active: silence.map_or(0, |ago| u64::try_from(ago.as_nanos()).unwrap_or(u64::MAX)),
+                lag,
+                pending: !is_member,
+                ..info
+            }
+        };
+        let mut replicas: Vec<ReplicaInfo> = peers.iter().map(info).collect();
+        replicas.sort_by(|a, b| a.name.cmp(&b.name));
+        replicas
+    }
+
+    /// A peer's name and online state, without its replication progress.
+    pub(crate) fn peer_info(&self, peer: PeerId) -> ReplicaInfo {
+        let (name, offline) = (self.nodes.name(peer), !self.nodes.is_online(peer));
+        ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
+    }
+
+    fn desired_info(&self, id: u64, group: &Group) -> Option<DesiredInfo> {
+        let status = self.control.migrations.status(id).cloned();
+        let Some(desired) = &group.desired else {
+            let is_changing = self.groups.raft(id)?.members().peers.len() != group.peers.len();
+            return status
+                .filter(|_| is_changing)
+                .map(|status| DesiredInfo { status: Some(status), ..DesiredInfo::default() });
+        };
+        let peers = desired.peers.iter().filter(|_| !desired.scale_down);
+        Some(DesiredInfo {
+            name: desired.cluster.clone(),
+            replicas: peers.map(|peer| self.peer_info(*peer)).collect(),
+            origin: desired.origin.as_ref().map(|origin| DesiredOrigin {
+                replicas: origin.replicas,
+                placement: origin.placement.clone(),
+                retention: origin.retention,
+            }),
+            status,
+        })
+    }
+}

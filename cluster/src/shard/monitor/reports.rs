@@ -1,0 +1,423 @@
+//! What monitoring shows of the cluster: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the streams that the
+//! status page warns of.
+//!
+//! Every report is this server's view. Only a group's leader knows the progress of the other members.
+
+use crate::meta::assignment::StreamAssignment;
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::raft::types::PeerId;
+use crate::raft::{Raft, State, Time};
+use crate::shard::control::asset;
+use crate::shard::{ClusterState, ServerShard, meta};
+use jetstream::api::responses::ReplicaInfo;
+use jetstream::shard::{AccountDetail, ConsumerRaftGroup, Shard, StreamDetail};
+use jetstream::types::StreamState;
+use jetstream::util::time::Timestamp;
+use serde::Serialize;
+use std::ops::Not;
+
+/// A follower counts as behind when it lacks this many entries, or lacks any and has been silent for this long. A
+/// busy follower always lacks a few.
+const BEHIND: (u64, Time) = (100, Time::from_secs(3));
+
+/// The meta group, as `meta_cluster` in `/jsz` and `meta` in `/varz` and `STATSZ`.
+#[derive(Clone, Debug, Serialize)]
+pub struct MetaReport {
+    /// The name of this server's cluster.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// The name of the leader; empty without one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub leader: String,
+    /// The peer id of the leader.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub peer: String,
+    /// The other members; without a leader, all members.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<ReplicaInfo>,
+    /// The number of members.
+    pub cluster_size: u32,
+    /// How many of them must agree.
+    pub quorum_needed: usize,
+    /// An operator has lowered the quorum.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub rescue: bool,
+    /// API requests that wait. The engine answers in the turn in which it reads a request, unless it has to load
+    /// the account first.
+    pending: usize,
+    pending_requests: usize,
+    pending_infos: usize,
+    snapshot: SnapshotReport,
+    /// This server is the leader.
+    #[serde(skip)]
+    pub is_leader: bool,
+    /// The RAFT groups of this server, the meta group included.
+    #[serde(skip)]
+    pub ha_assets: usize,
+}
+
+/// The part of the meta group's log that no snapshot has replaced yet.
+#[derive(Clone, Debug, Serialize)]
+struct SnapshotReport {
+    pending_entries: u64,
+    pending_size: u64,
+    last_time: Timestamp,
+}
+
+impl MetaReport {
+    /// The form for `STATSZ`, in which a follower gives the name of the group and no replicas.
+    #[must_use]
+    pub fn for_statsz(self) -> MetaReport {
+        if self.is_leader {
+            return self;
+        }
+        MetaReport { name: meta::NAME.to_owned(), replicas: Vec::new(), ..self }
+    }
+}
+
+/// This server's member of one RAFT group.
+#[derive(Clone, Debug)]
+pub struct GroupReport {
+    /// The name of the group.
+    pub name: String,
+    /// The stream or consumer. The meta group has the system account and no stream.
+    pub asset: Asset,
+    /// The account in which the members talk to each other.
+    pub traffic_account: String,
+    /// Whether that is the system account.
+    pub in_system_account: bool,
+    /// This server's peer id.
+    pub id: PeerId,
+    /// The role of the member.
+    pub state: State,
+    /// The number of members.
+    pub size: u32,
+    /// How many of them must agree.
+    pub quorum: usize,
+    /// The member never campaigns.
+    pub observer: bool,
+    /// The member takes no entries until it has applied more.
+    pub overrun: bool,
+    /// The member fetches entries, or its stream fetches messages.
+    pub catching_up: bool,
+    /// The log may lack entries that the member has confirmed.
+    pub damaged: bool,
+    /// The last committed index.
+    pub committed: u64,
+    /// The last applied index.
+    pub applied: u64,
+    /// The leader, if one is known.
+    pub leader: Option<PeerId>,
+    /// Since when this server leads.
+    pub leader_since: Option<Timestamp>,
+    /// The member has known a leader since it started.
+    pub ever_had_leader: bool,
+    /// The current term.
+    pub term: u64,
+    /// The member's vote in that term.
+    pub vote: Option<PeerId>,
+    /// The term of the last entry.
+    pub last_term: u64,
+    /// The index of the last entry.
+    pub last_index: u64,
+    /// The store of the log, as of its last write.
+    pub log: StreamState,
+    /// The log cannot be written.
+    pub log_failed: bool,
+    /// The other members.
+    pub peers: Vec<PeerReport>,
+}
+
+/// Another member of a RAFT group.
+#[derive(Clone, Debug)]
+pub struct PeerReport {
+    /// Its peer id.
+    pub id: PeerId,
+    /// Its server name.
+    pub name: String,
+    /// Its membership is committed.
+    pub known: bool,
+    /// Its server is reachable.
+    pub online: bool,
+    /// The committed entries that it lacks; only a leader knows.
+    pub lag: Option<u64>,
+    /// The time since its last message. A follower hears only from its leader.
+    pub silence: Option<Time>,
+}
+
+/// A stream with fewer working replicas than it should have.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct DegradedStream {
+    /// Its account.
+    pub account: String,
+    /// Its name.
+    pub name: String,
+    /// The configured number of replicas.
+    pub replicas: usize,
+    /// The name of its leader, if this server has a replica and knows one.
+    pub leader: String,
+    /// It takes no messages: it has no leader, or too few of its servers are online to have one.
+    pub unavailable: bool,
+    /// The names of its servers that are offline.
+    pub offline: Vec<String>,
+    /// The names of its servers that are catching up.
+    pub behind: Vec<String>,
+    /// Replicas for which no server was found.
+    pub unplaced: usize,
+}
+
+impl ServerShard {
+    /// The meta group; `None` on any shard but the meta shard.
+    pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
+        let cluster = self.meta_shard()?;
+        Some(cluster.meta_report(now.saturating_since(cluster.since)))
+    }
+
+    /// A value that is cheap to compute and changes with the main figures of [`ServerShard::meta_report`].
+    pub fn meta_fingerprint(&self) -> Option<(Option<PeerId>, bool, usize)> {
+        let cluster = self.meta_shard()?;
+        Some((cluster.meta.leader, cluster.meta.leads.is_some(), cluster.ha_assets()))
+    }
+
+    /// How many streams and consumers this shard leads. It leads all that are not replicated.
+    pub fn leader_counts(&self) -> (usize, usize) {
+        let totals = self.engine.totals();
+        let Some(cluster) = self.cluster.as_deref() else {
+            return (totals.streams, totals.consumers);
+        };
+        let streams =
+            cluster.stream_replicas.values().filter(|replica| replica.leads.is_none()).count();
+        let consumers =
+            cluster.consumers.values().filter(|replica| replica.leads.is_none()).count();
+        (totals.streams.saturating_sub(streams), totals.consumers.saturating_sub(consumers))
+    }
+
+    /// Adds to the details of an account the requests that other servers answered, the peers of each stream and
+    /// consumer, and with `raft` the names of their groups. A single server adds nothing.
+    pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Timestamp) {
+        let Some(cluster) = self.cluster.as_deref() else { return };
+        let time = now.saturating_since(cluster.since);
+        let (total, errors) = cluster.control.usage.remote_api_counts(&account.id);
+        account.api.total = account.api.total.saturating_add(total);
+        account.api.errors = account.api.errors.saturating_add(errors);
+        for stream in &mut account.stream_detail {
+            cluster.add_details(&account.id, stream, raft, &self.engine, time);
+        }
+    }
+
+    /// This shard's RAFT groups that `is_wanted` accepts by asset and group name; `None` on a single server.
+    pub fn group_reports(
+        &self,
+        mut is_wanted: impl FnMut(&Asset, &str) -> bool,
+        now: Timestamp,
+    ) -> Option<Vec<GroupReport>> {
+        let cluster = self.cluster.as_deref()?;
+        let time = now.saturating_since(cluster.since);
+        let system = asset(&cluster.settings.system_account, "", None);
+        let assets = cluster.control.assets.iter();
+        let assets = assets.map(|(id, found)| (id, &found.asset, found.group.as_str()));
+        let meta = cluster.is_meta_shard().then_some((cluster.meta.id, &system, meta::NAME));
+        let all = meta.into_iter().chain(assets);
+        let wanted = all.filter(|(_, asset, name)| is_wanted(asset, name));
+        Some(
+            wanted
+                .filter_map(|(id, asset, name)| cluster.group_report(id, asset, name, time))
+                .collect(),
+        )
+    }
+
+    /// The streams whose replicas are behind or missing, on whichever servers, as far as they hash to this shard.
+    pub fn degraded_streams(&self, now: Timestamp) -> Vec<DegradedStream> {
+        let Some(cluster) = self.cluster.as_deref() else { return Vec::new() };
+        let time = now.saturating_since(cluster.since);
+        let all = cluster.meta.assignments().all().map(|stream| &stream.assignment);
+        all.filter(|stream| cluster.shard.holds(stream.account(), stream.name()))
+            .filter_map(|stream| cluster.degraded(stream, &self.engine, time))
+            .collect()
+    }
+}
+
+impl ClusterState {
+    fn ha_assets(&self) -> usize {
+        1 + self.shards.shared.groups.get()
+    }
+
+    /// The peers of a group whose servers are not reachable.
+    pub(crate) fn offline_peers(&self, group: &Group) -> Vec<PeerId> {
+        group.peers.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect()
+    }
+
+    fn meta_report(&self, time: Time) -> MetaReport {
+        let id = self.meta.id;
+        let (raft, log) = (self.groups.raft(id), self.groups.log(id));
+        let leader = raft.and_then(Raft::leader);
+        let mut replicas = self.replica_infos(id, self.meta_members(), time);
+        replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
+        let pending = self.control.requests.len();
+        let pending_entries = raft.map_or(0, |raft| raft.last().index.0 - raft.log_start().index.0);
+        MetaReport {
+            name: self.settings.cluster.clone(),
+            leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
+            peer: leader.map(|leader| leader.to_string()).unwrap_or_default(),
+            replicas,
+            cluster_size: raft.map_or(0, |raft| raft.members().cluster_size),
+            quorum_needed: raft.map_or(0, Raft::quorum),
+            rescue: raft.is_some_and(Raft::is_rescued),
+            pending,
+            pending_requests: pending,
+            pending_infos: 0,
+            snapshot: SnapshotReport {
+                pending_entries,
+                // The store keeps a few replaced entries until removing them is worth a rewrite.
+                pending_size: log
+                    .filter(|_| pending_entries > 0)
+                    .map_or(0, |log| log.state().bytes),
+                last_time: log.map(|log| log.last_snapshot()).unwrap_or_default(),
+            },
+            is_leader: self.meta.leads.is_some(),
+            ha_assets: self.ha_assets(),
+        }
+    }
+
+    fn add_details(
+        &self,
+        account: &str,
+        stream: &mut StreamDetail,
+        raft: bool,
+        engine: &Shard,
+        time: Time,
+    ) {
+        let name = stream.name.as_str();
+        stream.cluster = Some(self.cluster_info(&asset(account, name, None), engine, time));
+        for consumer in stream.consumer_detail.iter_mut().chain(&mut stream.direct_consumer_detail)
+        {
+            let info = self.cluster_info(&asset(account, name, Some(&consumer.name)), engine, time);
+            consumer.cluster = Some(Box::new(info));
+        }
+        let Some(assigned) = self.meta.assignments().stream(account, name) else { return };
+        if let Some(config) = &mut stream.config {
+            // A stream that moves still runs with its old configuration.
+            let requested = &assigned.assignment.stream.config;
+            config.placement.clone_from(&requested.placement);
+            config.retention = requested.retention;
+        }
+        if raft {
+            stream.stream_raft_group.clone_from(&assigned.assignment.group.name);
+            let groups = stream.consumer_detail.iter().filter_map(|consumer| {
+                let raft_group = assigned.consumers.get(&consumer.name)?.group.name.clone();
+                Some(ConsumerRaftGroup { name: consumer.name.clone(), raft_group })
+            });
+            stream.consumer_raft_groups = groups.collect();
+        }
+    }
+
+    fn is_catching_up(&self, id: u64, raft: &Raft) -> bool {
+        let replica = self.stream_replicas.get(&id);
+        raft.is_catching_up() || replica.is_some_and(|replica| replica.progress.catch_up.is_some())
+    }
+
+    fn group_report(&self, id: u64, asset: &Asset, name: &str, time: Time) -> Option<GroupReport> {
+        let (raft, log) = (self.groups.raft(id)?, self.groups.log(id)?);
+        let ((committed, applied), hard_state) = (raft.progress(), raft.hard_state());
+        let (followers, known) = (raft.replicas(), raft.committed_members());
+        let peer = |peer: &PeerId| {
+            let follower = followers.iter().find(|follower| follower.peer == *peer);
+            let as_leader = raft.leader_seen().filter(|_| raft.leader() == Some(*peer));
+            let last_seen = follower.map(|follower| follower.last_seen).or(as_leader);
+            PeerReport {
+                id: *peer,
+                name: self.nodes.name(*peer),
+                known: known.peers.contains(peer),
+                online: self.nodes.is_online(*peer),
+                lag: follower.map(|follower| follower.lag),
+                silence: last_seen.map(|last_seen| time.saturating_sub(last_seen)),
+            }
+        };
+        let running = self.control.assets.get(id);
+        let leads_meta =
+            self.meta.leader_since.filter(|_| id == self.meta.id && self.meta.leads.is_some());
+        Some(GroupReport {
+            name: name.to_owned(),
+            asset: asset.clone(),
+            traffic_account: self.groups.traffic_account(id).to_owned(),
+            in_system_account: self.groups.traffic_account(id) == self.settings.system_account,
+            id: self.own,
+            state: raft.state(),
+            size: raft.members().cluster_size,
+            quorum: raft.quorum(),
+            observer: raft.is_observer(),
+            overrun: raft.is_overrun(),
+            catching_up: self.is_catching_up(id, raft),
+            damaged: raft.damaged(),
+            committed: committed.0,
+            applied: applied.0,
+            leader: raft.leader(),
+            leader_since: running
+                .and_then(|group| group.leads)
+                .map(|(_, since)| since)
+                .or(leads_meta),
+            // The recovery of the assignments ends with the first leader.
+            ever_had_leader: raft.leader().is_some()
+                || running
+                    .map_or(!self.meta.assignments().is_recovering(), |group| group.has_had_leader),
+            term: hard_state.term.0,
+            vote: hard_state.vote,
+            last_term: raft.last().term.0,
+            last_index: raft.last().index.0,
+            log: log.state().clone(),
+            log_failed: log.failure().is_some(),
+            peers: raft
+                .members()
+                .peers
+                .iter()
+                .filter(|peer| **peer != self.own)
+                .map(peer)
+                .collect(),
+        })
+    }
+
+    fn degraded(
+        &self,
+        stream: &StreamAssignment,
+        engine: &Shard,
+        time: Time,
+    ) -> Option<DegradedStream> {
+        let (group, replicas) = (&stream.group, stream.replicas());
+        let offline = self.offline_peers(group);
+        let local = engine.hosted(stream.account(), stream.name());
+        let id = local.and_then(|local| self.groups_of.get(&local).copied());
+        let member = id.and_then(|id| Some((id, self.groups.raft(id)?)));
+        let leader = member.and_then(|(_, raft)| raft.leader());
+        let unavailable =
+            leader.is_none() && (member.is_some() || offline.len() * 2 >= group.peers.len());
+        let mut behind =
+            member.map(|(id, raft)| self.peers_behind(id, raft, time)).unwrap_or_default();
+        behind.retain(|peer| !offline.contains(peer));
+        let unplaced = replicas.saturating_sub(group.target(replicas).len());
+        let names = |peers: &[PeerId]| peers.iter().map(|peer| self.nodes.name(*peer)).collect();
+        (unavailable || unplaced > 0 || !offline.is_empty() || !behind.is_empty()).then(|| {
+            DegradedStream {
+                account: stream.account().to_owned(),
+                name: stream.name().to_owned(),
+                replicas,
+                leader: leader.map(|leader| self.nodes.name(leader)).unwrap_or_default(),
+                unavailable,
+                offline: names(&offline),
+                behind: names(&behind),
+                unplaced,
+            }
+        })
+    }
+
+    /// The members of a stream's group that this server knows to be behind, itself included.
+    fn peers_behind(&self, id: u64, raft: &Raft, time: Time) -> Vec<PeerId> {
+        let followers = raft.replicas().into_iter().filter(|follower| {
+            follower.lag >= BEHIND.0
+                || (follower.lag > 0 && follower.last_seen + BEHIND.1 < time)
+                || self.catch_up_lag(id, &follower.peer.to_string()).is_some()
+        });
+        let own = self.is_catching_up(id, raft).then_some(self.own);
+        followers.map(|follower| follower.peer).chain(own).collect()
+    }
+}

@@ -1,0 +1,499 @@
+//! Applying the committed entries of a stream's group to this server's replica.
+//!
+//! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]): the store is leased to
+//! another thread, a purge is running, earlier messages are being fetched, the disk is full, or the turn is over.
+//! Such a replica is *stalled*, and is looked at again in every turn.
+
+use super::catchup::CatchUp;
+use super::digests::ReplicaDigest;
+use crate::entries::stream::{ClientRequest, Marker, Purge, PurgeRequest, StreamOp};
+use crate::raft::types::{Entry, EntryKind, Index, Record};
+use crate::raft::{State, Time};
+use crate::shard::{ClusterContext, ClusterState, is_over_after};
+use bytes::Bytes;
+use jetstream::api::error::ApiError;
+use jetstream::api::responses::{Purged, Response, Success};
+use jetstream::api::subjects::{Call, StreamCall};
+use jetstream::shard::{Level, Shard};
+use jetstream::store;
+use jetstream::store::deletes::ReplicatedState;
+use jetstream::store::error::StoreError;
+use jetstream::store::filter::SubjectFilter;
+use jetstream::store::limits::Limits;
+use jetstream::stream::{NotApplied, ReplicatedMessage, Stream};
+use jetstream::types::StreamSequence;
+use serde::Serialize;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A new leader acknowledges messages of its predecessor up to this age: older ones have no publisher waiting.
+const REPLY_WITHIN: Duration = Duration::from_secs(10);
+
+/// A stream replica's progress in applying its log.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// The group's log is open.
+    pub is_open: bool,
+    /// The log's last entry when it was opened. Publishers of entries up to it are already answered, or have given up.
+    pub replayed_through: Index,
+    /// Replay has ended. Until then the store may be truncated, or hold messages removed long ago.
+    pub is_replayed: bool,
+    /// The last entry that was committed while this server led. It answers those even after it has stepped down.
+    pub led_through: Index,
+    /// A snapshot that the store must install before anything else.
+    pub snapshot: Option<ReplicatedState>,
+    /// A record that is not fully applied, and its next entry.
+    pub unfinished: Option<(Arc<Record>, usize)>,
+    /// The request for the running purge.
+    purge: Option<ClientRequest>,
+    pub catch_up: Option<CatchUp>,
+    /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the store keeps them.
+    pub fetched: StreamSequence,
+    /// Bytes of entries applied since the last snapshot.
+    pub bytes: usize,
+    /// The store is being synced so that the log can go. Nothing is applied until that is over.
+    pub is_frozen: bool,
+    /// The failure ends when the store takes messages again.
+    pub retries: bool,
+    /// When the replica was last seen up to date with a leader. For an idle one, up to a second in the future.
+    pub current_at: Option<Time>,
+    /// When `current_at` was last set after a replay, a catch-up or a repair.
+    pub whole_since: Time,
+    pub digest: ReplicaDigest,
+    /// When this server last began to lead.
+    pub elected_at: Time,
+    /// The configuration has changed: under a reference leader, a snapshot is due.
+    pub is_updated: bool,
+}
+
+impl Progress {
+    /// Whether all entries that the group has handed over are applied.
+    pub fn is_idle(&self) -> bool {
+        self.snapshot.is_none() && self.unfinished.is_none() && self.catch_up.is_none()
+    }
+}
+
+/// The outcome of applying one entry.
+enum Step {
+    Done,
+    /// The entry is applied, and has started work that the next entry must wait for.
+    Began,
+    /// The entry must be applied again later.
+    Stalled,
+}
+
+/// Whether a replica must wait for a task that loads blocks before it stores `message`.
+pub(crate) fn awaits_blocks(
+    stream: u64,
+    message: &ReplicatedMessage,
+    cx: &mut ClusterContext<'_>,
+) -> bool {
+    let ReplicatedMessage { subject, header, payload, .. } = message;
+    let access = cx.engine.stream(stream).and_then(|to| to.access_of(subject, header, payload));
+    access.is_some_and(|access| cx.engine.awaits_prefetch(stream, access, cx.now, cx.out))
+}
+
+impl ClusterState {
+    /// Whether the next record of a group can be applied.
+    pub(crate) fn can_apply(&self, id: u64, engine: &Shard) -> bool {
+        let Some(replica) = self.stream_replicas.get(&id) else {
+            return self.consumers.get(&id).is_none_or(|replica| replica.decoding.is_none());
+        };
+        replica.failure.is_none()
+            && replica.progress.is_idle()
+            && !replica.progress.is_frozen
+            && engine.can_apply(replica.stream)
+    }
+
+    /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
+    pub(crate) fn restore_stream(&mut self, id: u64, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
+        self.end_catch_up(id, cx);
+        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
+        replica.progress.unfinished = None;
+        self.await_snapshot(id, snapshot, cx);
+    }
+
+    fn await_snapshot(&mut self, id: u64, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
+        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
+        match ReplicatedState::decode(snapshot) {
+            Ok(state) => {
+                replica.progress.snapshot = Some(state);
+                self.replication.stalled.insert(id);
+                self.update_replica_status(id, cx);
+            }
+            Err(error) => self.fail_replica(id, format!("bad stream snapshot: {error}"), cx),
+        }
+    }
+
+    /// Stops applying entries to a replica: the next ones may build on what is missing.
+    pub(crate) fn fail_replica(&mut self, id: u64, error: String, cx: &mut ClusterContext<'_>) {
+        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
+        if replica.failure.is_none() {
+            let text =
+                format!("JetStream stream {} critical write error: {error}", replica.label());
+            cx.out.log(Level::Error, &text);
+            replica.failure = Some(error);
+        }
+        replica.progress.retries = false;
+        self.give_up_leadership(id, cx);
+        self.update_replica_status(id, cx);
+    }
+
+    /// Fails a replica after a store error. If the disk is only full, the replica resumes when space is free.
+    pub(crate) fn store_failed(
+        &mut self,
+        id: u64,
+        error: &StoreError,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.fail_replica(id, error.to_string(), cx);
+        if let Some(replica) = self.stream_replicas.get_mut(&id) {
+            replica.progress.retries = error.is_passing();
+        }
+    }
+
+    /// Whether [`ClusterState::resume_stalled`] has something to do.
+    pub(crate) fn can_resume(&self, engine: &Shard) -> bool {
+        self.replication.stalled.iter().any(|id| self.can_resume_one(*id, engine))
+    }
+
+    pub(crate) fn can_resume_one(&self, id: u64, engine: &Shard) -> bool {
+        self.stream_replicas.get(&id).is_none_or(|replica| {
+            replica.failure.is_none()
+                && replica.progress.purge.is_none()
+                && !replica.progress.is_frozen
+                && replica.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
+                && engine.can_apply(replica.stream)
+        })
+    }
+
+    /// Resumes the stalled replicas that are ready.
+    pub(crate) fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
+        self.end_purges(cx);
+        self.host_before_resuming(cx);
+        let stalled = self.replication.stalled.iter().copied();
+        let ready: Vec<u64> = stalled.filter(|id| self.can_resume_one(*id, cx.engine)).collect();
+        ready.into_iter().for_each(|id| self.resume_one(id, cx));
+    }
+
+    /// Resumes the records that the end of a turn has cut, as long as this turn lasts.
+    pub(crate) fn resume_cut(&mut self, cx: &mut ClusterContext<'_>) {
+        while !self.replication.cut.is_empty()
+            && !cx.out.is_turn_over()
+            && let Some(id) = self.replication.cut.pop_first()
+        {
+            if self.replication.stalled.contains(&id) && self.can_resume_one(id, cx.engine) {
+                self.resume_one(id, cx);
+            }
+        }
+    }
+
+    fn resume_one(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+        self.replication.stalled.remove(&id);
+        self.replication.cut.remove(&id);
+        self.resume_replica(id, cx);
+        let Some(replica) = self.stream_replicas.get(&id) else { return };
+        if replica.progress.is_idle() {
+            self.groups.applied(id, cx.time, cx.out);
+            self.compact_if_long(id, cx);
+            self.update_replica_status(id, cx);
+        } else {
+            self.replication.stalled.insert(id);
+        }
+    }
+
+    fn resume_replica(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+        let Some(local) = self.stream_replicas.get_mut(&id) else { return };
+        let (stream, progress) = (local.stream, &mut local.progress);
+        if let Some(state) = progress.snapshot.take() {
+            let Some(followed) = cx.engine.follow_snapshot(stream, &state, cx.now) else {
+                progress.snapshot = Some(state);
+                return;
+            };
+            let Some(replica) = cx.engine.replica(stream) else { return };
+            let lacks_messages = replica.last_sequence() < state.last;
+            cx.engine.end_applying(stream, cx.now, cx.out);
+            match followed {
+                Ok(()) if lacks_messages => self.start_catch_up(id, state.last, cx),
+                Ok(()) => {}
+                Err(error) => {
+                    progress.snapshot = Some(state);
+                    self.store_failed(id, &error, cx);
+                }
+            }
+        } else if progress.catch_up.is_some() {
+            self.store_caught_up(id, cx);
+        } else if let Some((record, from)) = progress.unfinished.take() {
+            self.apply_to_stream(id, &record, from, cx);
+        }
+    }
+
+    /// Applies a record's entries to a replica, starting at `from`. Returns whether all were applied.
+    pub(crate) fn apply_to_stream(
+        &mut self,
+        id: u64,
+        record: &Arc<Record>,
+        from: usize,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let Some(replica) = self.stream_replicas.get_mut(&id) else { return true };
+        let stream = replica.stream;
+        let entries = record.entry.entries.get(from..).unwrap_or_default();
+        let role = match self.groups.raft(id).map(|raft| raft.state()) {
+            _ if replica.leads.is_some() => Role::Leader,
+            Some(State::Leader)
+                if record.entry.position().index > replica.progress.replayed_through =>
+            {
+                Role::Successor
+            }
+            _ if record.entry.position().index <= replica.progress.led_through => Role::Successor,
+            _ => Role::Follower,
+        };
+        let next = (from..).zip(entries).find_map(|(at, entry)| {
+            if is_over_after(at - from, cx.out) {
+                self.replication.cut.insert(id);
+                return Some(at);
+            }
+            match self.apply_entry(id, stream, entry, role, cx) {
+                Step::Done => None,
+                Step::Began => Some(at + 1),
+                Step::Stalled => Some(at),
+            }
+        });
+        cx.engine.end_applying(stream, cx.now, cx.out);
+        if let Some(replica) = self.stream_replicas.get_mut(&id) {
+            let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
+            replica.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
+            if let Some(next) = next {
+                replica.progress.unfinished = Some((record.clone(), next));
+                self.replication.stalled.insert(id);
+            }
+        }
+        next.is_none()
+    }
+
+    fn apply_entry(
+        &mut self,
+        id: u64,
+        stream: u64,
+        entry: &Entry,
+        role: Role,
+        cx: &mut ClusterContext<'_>,
+    ) -> Step {
+        let now = cx.now;
+        let Some(replica) = cx.engine.replica(stream) else { return Step::Done };
+        match entry.kind {
+            EntryKind::Normal => {}
+            EntryKind::Snapshot => {
+                self.await_snapshot(id, &entry.data, cx);
+                return Step::Began;
+            }
+            _ => {
+                replica.abandon_batch();
+                return Step::Done;
+            }
+        }
+        let responses = |message: &ReplicatedMessage| match role {
+            Role::Leader => true,
+            Role::Successor => now.saturating_since(message.timestamp) < REPLY_WITHIN,
+            Role::Follower => false,
+        };
+        let op = StreamOp::decode(&entry.data);
+        if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op
+            && awaits_blocks(stream, message, cx)
+        {
+            return Step::Stalled;
+        }
+        let Some(replica) = cx.engine.replica(stream) else { return Step::Done };
+        let applied = match op {
+            Ok(StreamOp::Message(message)) => {
+                replica.apply_committed(&message, responses(&message), now)
+            }
+            Ok(StreamOp::Batched(place, message)) => {
+                replica.apply_batched(&place, &message, responses(&message), now)
+            }
+            Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
+            Ok(StreamOp::Delete(delete)) => {
+                let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
+                let removed = cx.engine.remove_committed(stream, sequence, erase, now, cx.out);
+                // A task has the store, and the entry finds its result when it is applied again.
+                let Some(removed) = removed.transpose() else { return Step::Stalled };
+                removed.map(|removed| {
+                    let response = removed.map(|()| Success { success: true });
+                    if role == Role::Leader {
+                        self.reply_to_client(
+                            &delete.requested,
+                            StreamCall::MessageDelete,
+                            response,
+                            cx,
+                        );
+                    }
+                })
+            }
+            // The purge may lend the store to another thread, so earlier entries must be finished first.
+            Ok(StreamOp::Purge(purge)) => return self.begin_purge(id, stream, purge, cx),
+            Ok(StreamOp::Marker(marker)) => return self.apply_marker(id, stream, marker, cx),
+            Err(error) => {
+                self.fail_replica(id, error.to_string(), cx);
+                return Step::Stalled;
+            }
+        };
+        match applied {
+            // The next message must find the stream as the roll-up leaves it, wherever this replica's turn ends.
+            Ok(()) if cx.engine.stream(stream).is_some_and(Stream::has_rollup) => Step::Began,
+            Ok(()) => Step::Done,
+            Err(why) => self.not_applied(id, why, cx),
+        }
+    }
+
+    fn not_applied(&mut self, id: u64, why: NotApplied, cx: &mut ClusterContext<'_>) -> Step {
+        match why {
+            NotApplied::Missing(last) => self.start_catch_up(id, last, cx),
+            NotApplied::Failed(error) => self.store_failed(id, &error, cx),
+            NotApplied::Limits(limits) => self.enforce_limits(id, limits, cx),
+            NotApplied::Busy => {}
+        }
+        Step::Stalled
+    }
+
+    /// Starts to give a replica's store other limits.
+    pub(crate) fn enforce_limits(&mut self, id: u64, limits: Limits, cx: &mut ClusterContext<'_>) {
+        let Some(replica) = self.stream_replicas.get(&id) else { return };
+        if let Err(error) = cx.engine.enforce_limits(replica.stream, limits, cx.now, cx.out) {
+            self.store_failed(id, &error, cx);
+        }
+    }
+
+    fn apply_marker(
+        &mut self,
+        id: u64,
+        stream: u64,
+        marker: Marker,
+        cx: &mut ClusterContext<'_>,
+    ) -> Step {
+        cx.engine.end_applying(stream, cx.now, cx.out);
+        if !cx.engine.can_apply(stream) {
+            return Step::Stalled;
+        }
+        let Some(replica) = cx.engine.replica(stream) else { return Step::Done };
+        replica.abandon_batch();
+        match marker {
+            Marker::Limits { limits, first } => {
+                // Like a purge, lower limits must see the store as it was at this entry.
+                if let Err(why) = replica.begin_purge(cx.now) {
+                    return self.not_applied(id, why, cx);
+                }
+                if replica.limits_in_force() != limits {
+                    return self.not_applied(id, NotApplied::Limits(limits), cx);
+                }
+                replica.limits_applied();
+                let last = first.saturating_sub(1).min(replica.last_sequence().get());
+                if last < replica.state().first_seq.get().max(1) {
+                    return Step::Done;
+                }
+                self.begin_purge(id, stream, Purge { last, ..Purge::default() }, cx)
+            }
+            Marker::Digest { id: part, from, since } => {
+                let Some(local) = self.stream_replicas.get_mut(&id) else { return Step::Done };
+                // Replay, catch-up and repair leave out messages that later entries remove.
+                let settled_at = local.progress.whole_since + 2 * self.settings.raft.heartbeat;
+                let is_settled = replica.replica_status().is_current && settled_at <= cx.time;
+                if !(is_settled || local.leads.is_some()) || !replica.matches_log() {
+                    return Step::Done;
+                }
+                let work = local.progress.digest.begin(part, from, since, cx.now);
+                cx.engine.read_in_task(stream, work);
+                Step::Began
+            }
+            Marker::Compare { id: part, hash } => {
+                self.compare_digest(id, part, hash, cx);
+                Step::Done
+            }
+        }
+    }
+
+    fn begin_purge(
+        &mut self,
+        id: u64,
+        stream: u64,
+        purge: Purge,
+        cx: &mut ClusterContext<'_>,
+    ) -> Step {
+        cx.engine.end_applying(stream, cx.now, cx.out);
+        if !cx.engine.can_apply(stream) {
+            return Step::Stalled;
+        }
+        let PurgeRequest { sequence, filter, keep } = purge.request.unwrap_or_default();
+        // Messages that came after the request stay.
+        let below =
+            if sequence == 0 && keep == 0 { purge.last.saturating_add(1) } else { sequence };
+        let filter =
+            if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
+        let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
+        if let Err(why) = cx.engine.purge_committed(stream, request, cx.now) {
+            return self.not_applied(id, why, cx);
+        }
+        if let Some(replica) = self.stream_replicas.get_mut(&id) {
+            replica.progress.purge = Some(purge.requested);
+        }
+        Step::Began
+    }
+
+    /// Answers the purges that have ended. One that failed is applied again.
+    fn end_purges(&mut self, cx: &mut ClusterContext<'_>) {
+        while let Some((stream, purged)) = cx.engine.take_purged() {
+            let Some(id) = self.groups_of.get(&stream).copied() else { continue };
+            let Some(replica) = self.stream_replicas.get_mut(&id) else { continue };
+            let requested = replica.progress.purge.take().filter(|_| replica.leads.is_some());
+            match purged {
+                Ok(purged) => {
+                    let response = Ok(Purged { success: true, purged });
+                    self.reply_to_client(
+                        &requested.unwrap_or_default(),
+                        StreamCall::Purge,
+                        response,
+                        cx,
+                    );
+                }
+                Err(error) => {
+                    if let Some((_, next)) = &mut replica.progress.unfinished {
+                        *next = next.saturating_sub(1);
+                    }
+                    self.store_failed(id, &error, cx);
+                }
+            }
+        }
+    }
+
+    /// Answers the client that asked for a purge or a deletion, if there is one.
+    fn reply_to_client<T: Serialize + Default>(
+        &self,
+        requested: &ClientRequest,
+        call: StreamCall,
+        outcome: Result<T, ApiError>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if requested.reply.is_empty() {
+            return;
+        }
+        let (body, error) = match outcome {
+            Ok(body) => (body, None),
+            Err(error) => (T::default(), Some(error)),
+        };
+        let kind = Call::Stream { stream: "", call }.response_type();
+        let is_error = error.is_some();
+        let json = Response { kind, error, body }.to_json();
+        Self::audit_logged(&requested.client, &requested.subject, &json, is_error, cx);
+        self.send_response(&Bytes::copy_from_slice(requested.reply.as_bytes()), &json, cx);
+    }
+}
+
+/// This server's role for the entries that it applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// The leader that proposed them.
+    Leader,
+    /// A newly elected leader that commits the former leader's last entries, or that former leader.
+    Successor,
+    Follower,
+}

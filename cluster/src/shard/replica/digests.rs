@@ -1,0 +1,185 @@
+//! The background comparison of a stream's replicas.
+//!
+//! The leader proposes a [`Marker::Digest`]. At that entry every replica hashes the same bounded
+//! part of its messages. The leader then proposes its hash in a [`Marker::Compare`], and a follower
+//! with another hash reports that. Nothing is repaired: a hash does not say who is right.
+//!
+//! Each replica expires messages by its own clock, so those with a time to live, and those past half
+//! of `max_age`, are left out. A replica that cannot be sure of its hash has none.
+
+use crate::entries::stream::Marker;
+use crate::raft::Time;
+use crate::shard::Scrub;
+use jetstream::headers;
+use jetstream::store::Store;
+use jetstream::store::filter::SubjectFilter;
+use jetstream::stream::Stream;
+use jetstream::types::StreamSequence;
+use jetstream::util::time::Timestamp;
+use std::sync::{Arc, OnceLock};
+use xxhash_rust::xxh64::Xxh64;
+
+/// The bytes of one part: its stream waits while they are read. All replicas must agree on this and
+/// on `MESSAGE_BYTES`, so a change of either needs a new marker.
+const MAX_PART_BYTES: u64 = 1 << 20;
+/// Bytes charged for each message besides its own.
+const MESSAGE_BYTES: u64 = 128;
+/// How long a leader waits for its own digest before it gives the stream up for this pass.
+const MAX_WAIT: Time = Time::from_secs(10);
+/// The least time between two reports of one replica.
+const REPORT_INTERVAL: Time = Time::from_secs(60);
+
+/// What a replica has found in one part.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Digest {
+    hash: Option<u64>,
+    pub first: StreamSequence,
+    pub last: StreamSequence,
+    bytes: u64,
+}
+
+impl Digest {
+    fn of(store: &mut dyn Store, first: StreamSequence, since: i64, now: Timestamp) -> Digest {
+        let max_age = store.config().max_age;
+        let mut is_sure = max_age <= 0 || now.nanos().saturating_sub(max_age) < since;
+        let (mut hasher, mut hashed, mut skipped) = (Xxh64::new(0), 0, 0);
+        let mut last = first.previous();
+        while hashed < MAX_PART_BYTES && skipped < MAX_PART_BYTES {
+            let found = store.load_next(&SubjectFilter::All, last.next());
+            is_sure &= found.is_ok();
+            let Some(message) = found.ok().and_then(|found| found.found()) else {
+                last = store.fast_state().last_seq;
+                break;
+            };
+            last = message.sequence();
+            let parts = [message.subject(), message.header(), message.payload()];
+            let bytes = MESSAGE_BYTES + parts.iter().map(|part| part.len() as u64).sum::<u64>();
+            let time = message.timestamp().nanos();
+            if time < since || headers::value(message.header(), headers::TTL).is_some() {
+                skipped += bytes;
+                continue;
+            }
+            hashed += bytes;
+            hasher.update(&last.get().to_le_bytes());
+            hasher.update(&time.to_le_bytes());
+            for part in parts {
+                hasher.update(&(part.len() as u64).to_le_bytes());
+                hasher.update(part);
+            }
+        }
+        // Where skipped messages end a part, it ends elsewhere on another replica.
+        is_sure &= skipped < MAX_PART_BYTES && store.lost().is_none();
+        Digest { hash: is_sure.then(|| hasher.digest()), first, last, bytes: hashed + skipped }
+    }
+}
+
+/// One replica's latest digest.
+#[derive(Default)]
+pub(crate) struct ReplicaDigest {
+    latest: Option<(u64, Arc<OnceLock<Digest>>)>,
+    next_report: Time,
+}
+
+impl ReplicaDigest {
+    /// Returns the work for a [`Marker::Digest`], which must run before the next entry is applied.
+    pub fn begin(
+        &mut self,
+        id: u64,
+        from: u64,
+        since: i64,
+        now: Timestamp,
+    ) -> impl FnOnce(&mut dyn Store) + Send + use<> {
+        let result = Arc::new(OnceLock::new());
+        self.latest = Some((id, result.clone()));
+        move |store: &mut dyn Store| {
+            result.get_or_init(|| Digest::of(store, from.into(), since, now));
+        }
+    }
+
+    fn result(&self, id: u64) -> Option<Digest> {
+        self.latest.as_ref().filter(|(latest, _)| *latest == id)?.1.get().copied()
+    }
+
+    /// The digest for a [`Marker::Compare`] and whether it matches, if this replica has a hash.
+    pub fn compare(&self, id: u64, hash: u64) -> Option<(Digest, bool)> {
+        let digest = self.result(id)?;
+        Some((digest, digest.hash? == hash))
+    }
+
+    /// Whether a difference should be reported now: a large stream may differ in every part.
+    pub fn may_report(&mut self, now: Time) -> bool {
+        let is_due = self.next_report <= now;
+        if is_due {
+            self.next_report = now + REPORT_INTERVAL;
+        }
+        is_due
+    }
+}
+
+/// A shard's pass over the streams that it leads. At most one part is under way.
+#[derive(Default)]
+pub(crate) struct DigestPass {
+    group: u64,
+    /// The group's next sequence, and its last one when the pass reached it.
+    range: Option<(StreamSequence, StreamSequence)>,
+    /// The id of the part under way, and when it was proposed.
+    pending: Option<(u64, Time)>,
+    due: Option<Time>,
+}
+
+impl DigestPass {
+    /// The lowest group that the pass has not finished, if a step is due.
+    pub fn due_group(&self, pace: Scrub, now: Time) -> Option<u64> {
+        (self.due.unwrap_or(pace.first_after) <= now).then_some(self.group)
+    }
+
+    /// Ends the pass: no group is left.
+    pub fn finish(&mut self, pace: Scrub, now: Time) {
+        *self = DigestPass { due: Some(now + pace.pause), ..DigestPass::default() };
+    }
+
+    /// Whether the next step for `group` is [`DigestPass::end_part`].
+    pub fn is_waiting_for(&self, group: u64) -> bool {
+        self.group == group && self.pending.is_some()
+    }
+
+    /// Returns the marker that begins the next step of a stream. `id` must be random.
+    pub fn begin_part(
+        &mut self,
+        group: u64,
+        stream: &Stream,
+        id: u64,
+        time: Time,
+        now: Timestamp,
+    ) -> Marker {
+        if std::mem::replace(&mut self.group, group) != group {
+            self.range = None;
+        }
+        let (from, _) = *self.range.get_or_insert((StreamSequence::new(1), stream.last_sequence()));
+        self.pending = Some((id, time));
+        let max_age = stream.config().max_age;
+        let since = if max_age > 0 { now.nanos().saturating_sub(max_age / 2) } else { i64::MIN };
+        Marker::Digest { id, from: from.get(), since }
+    }
+
+    /// Returns the marker with the leader's hash, once it has one.
+    pub fn end_part(
+        &mut self,
+        own: &ReplicaDigest,
+        bytes_per_second: u64,
+        now: Time,
+    ) -> Option<Marker> {
+        let (id, began) = self.pending?;
+        let digest = own.result(id);
+        if digest.is_none() && now < began + MAX_WAIT {
+            return None;
+        }
+        self.pending = None;
+        let rest = digest.zip(self.range).map(|(digest, (_, end))| (digest.last.next(), end));
+        self.range = rest.filter(|(next, end)| next <= end);
+        self.group += u64::from(self.range.is_none());
+        let digest = digest?;
+        self.due = Some(began + Time::from_millis(digest.bytes * 1_000 / bytes_per_second.max(1)));
+        Some(Marker::Compare { id, hash: digest.hash? })
+    }
+}

@@ -1,0 +1,91 @@
+//! Disk space that keeps RAFT groups working when disks are full (docs/cluster.md).
+//!
+//! Reading a replicated stream needs a leader, and purging it needs a log entry, so both need
+//! space. Each server allocates a file, and deletes it when its disk is nearly full
+//! ([`DiskReserve`]). Until it can allocate the file again, it announces that it is full. A leader
+//! refuses messages that it could commit only with the help of such servers ([`FullServers`]),
+//! which leaves the freed space to elections, acknowledgements and removals.
+
+use crate::raft::Time;
+use crate::raft::types::PeerId;
+use jetstream::disk::{OpenMode, SharedDisk, remove_file_if_exists};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// A full server publishes its peer id here, four times a second. Go servers do not subscribe.
+pub(crate) const FULL_SUBJECT: &str = "$JSC.FULL";
+/// How long an announcement counts.
+const FULL_FOR: Time = Time::from_secs(3);
+/// The file's name, beside the directories of the RAFT logs. Its length stays 0.
+const FILE: &str = "reserve";
+
+/// The reserve of this server.
+pub(crate) struct DiskReserve {
+    disk: SharedDisk,
+    dir: PathBuf,
+    bytes: u64,
+    is_allocated: bool,
+}
+
+impl DiskReserve {
+    /// A reserve of `bytes` in `dir`. It is allocated once the first log has created `dir`.
+    pub fn new(disk: SharedDisk, dir: &Path, bytes: u64) -> DiskReserve {
+        DiskReserve { disk, dir: dir.to_owned(), bytes, is_allocated: false }
+    }
+
+    /// Allocates or releases the file as the free space demands. Returns whether the disk is full.
+    pub fn check(&mut self) -> bool {
+        if self.bytes == 0 {
+            return false;
+        }
+        // The gap between the thresholds keeps a small removal from ending the state.
+        let needed = if self.is_allocated { self.bytes / 4 } else { self.bytes / 2 * 3 };
+        let is_full = self.disk.free_bytes(&self.dir).is_some_and(|free| free < needed);
+        if is_full && self.is_allocated {
+            self.release();
+        } else if !is_full && !self.is_allocated {
+            self.allocate();
+        }
+        is_full
+    }
+
+    fn allocate(&mut self) {
+        let Ok(file) = self.disk.open(&self.dir.join(FILE), OpenMode::Create) else { return };
+        self.is_allocated = true;
+        if file.reserve(0, self.bytes).is_err() {
+            // A part may be allocated. The next check tries again.
+            self.release();
+        }
+    }
+
+    /// Deletes the file, also one that an earlier process has left.
+    pub fn release(&mut self) {
+        if self.bytes > 0 && remove_file_if_exists(&*self.disk, &self.dir.join(FILE)).is_ok() {
+            self.is_allocated = false;
+        }
+    }
+}
+
+/// The servers that have announced a full disk, and until when that counts.
+#[derive(Default)]
+pub(crate) struct FullServers(BTreeMap<PeerId, Time>);
+
+impl FullServers {
+    /// Records an announcement. Returns whether the server has not counted as full before.
+    pub fn insert(&mut self, server: PeerId, now: Time) -> bool {
+        self.0.retain(|_, until| now < *until);
+        self.0.insert(server, now + FULL_FOR).is_none()
+    }
+
+    /// Whether a group has a full member, and no majority of others that are online.
+    pub fn are_needed_by(
+        &self,
+        members: &[PeerId],
+        is_online: impl Fn(PeerId) -> bool,
+        now: Time,
+    ) -> bool {
+        let is_full = |peer: &PeerId| self.0.get(peer).is_some_and(|until| now < *until);
+        let others = members.iter().filter(|peer| !is_full(peer) && is_online(**peer));
+        members.iter().any(is_full) && others.count() <= members.len() / 2
+    }
+}

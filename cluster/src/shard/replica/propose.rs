@@ -1,0 +1,235 @@
+//! Handing the proposals of stream and consumer leaders to their RAFT groups.
+//!
+//! Proposals accumulate in the engine during a turn, and are sent together at its end. While a group has entries in
+//! flight they keep accumulating, so that a busy stream pays for one entry and one sync per round trip.
+//! Acknowledgements that nobody waits for linger a moment, so that they share the entry of the next deliveries.
+
+use crate::entries::consumer;
+use crate::entries::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp, encode_all};
+use crate::meta::op::Op;
+use crate::raft::Time;
+use crate::shard::api::router::Request;
+use crate::shard::{ClusterContext, ClusterState};
+use bytes::Bytes;
+use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::requests::{self, MessageDeleteRequest};
+use jetstream::api::responses::{Purged, Success};
+use jetstream::api::shapes;
+use jetstream::api::subjects::{Call, StreamCall};
+use jetstream::consumer::ConsumerOp;
+use jetstream::shard::{Incoming, Level};
+use jetstream::store;
+use jetstream::store::error::StoreError;
+use jetstream::store::file::record::MAX_SEQUENCE;
+use jetstream::store::filter::SubjectFilter;
+use jetstream::stream::{Change, Stream};
+use jetstream::types::StreamSequence;
+
+/// With this many uncommitted entries in a group, small proposals wait for the next commit.
+const ENTRIES_IN_FLIGHT: u64 = 2;
+/// Proposals of this size gain nothing by waiting for more.
+const FULL_ENTRY_BYTES: u64 = 128 << 10;
+/// The longest that acknowledgements linger. If the leader dies meanwhile, their messages are delivered again.
+const LINGER: Time = Time::from_millis(5);
+
+impl ClusterState {
+    /// Proposes what the leaders on this server have gathered, as far as their groups have room.
+    pub(crate) fn propose_changes(&mut self, cx: &mut ClusterContext<'_>) {
+        while let Some(consumer) = cx.engine.take_unused() {
+            self.delete_unused(consumer, cx);
+        }
+        let mut proposers = cx.engine.take_proposers();
+        proposers.append(&mut self.replication.held_back);
+        let may_linger =
+            self.replication.lingering.is_empty() || cx.time < self.replication.linger_until;
+        if !may_linger {
+            proposers.append(&mut self.replication.lingering);
+        }
+        for asset in proposers {
+            let Some(id) = self.groups_of.get(&asset).copied() else { continue };
+            if cx.engine.take_new_requests(asset) {
+                self.record_new_requests(id, cx);
+            }
+            let bytes = cx.engine.stream(asset).and_then(Stream::proposed_bytes).unwrap_or(0);
+            let is_busy = self.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
+            if (is_busy && bytes < FULL_ENTRY_BYTES) || self.groups.is_congested(id) {
+                self.replication.held_back.insert(asset);
+            } else if !self.consumers.contains_key(&id) {
+                self.propose_for_stream(id, asset, None, cx);
+            } else if may_linger && cx.engine.proposals_can_wait(asset) {
+                if self.replication.lingering.is_empty() {
+                    self.replication.linger_until = cx.time + LINGER;
+                }
+                self.replication.lingering.insert(asset);
+            } else {
+                self.propose_for_consumer(id, asset, cx);
+            }
+        }
+    }
+
+    /// Proposes all operations that a consumer has gathered.
+    pub(crate) fn propose_for_consumer(
+        &mut self,
+        id: u64,
+        asset: u64,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.replication.lingering.remove(&asset);
+        let ops = cx.engine.take_consumer_proposals(asset);
+        self.propose_all(id, consumer::encode_all(&ops), cx);
+    }
+
+    /// Proposes all changes that a stream has gathered, and then `last`.
+    pub(crate) fn propose_for_stream(
+        &mut self,
+        id: u64,
+        stream: u64,
+        last: Option<StreamOp>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let changes = cx.engine.replica(stream).map(Stream::take_proposals).unwrap_or_default();
+        let name = self.stream_replicas.get(&id).map_or("", |replica| &replica.name);
+        let is_message =
+            |change: &&Change| matches!(change, Change::Message(_) | Change::Batched(..));
+        let messages = changes.iter().filter(is_message).count();
+        let ops = changes.into_iter().map(|change| StreamOp::of(change, name));
+        match encode_all(ops.chain(last)) {
+            Ok(entries) => {
+                self.count_replicated(id, messages, &entries, cx);
+                self.propose_all(id, entries, cx);
+            }
+            // The stream counts them as in flight until it stops leading.
+            Err(_) => self.give_up_leadership(id, cx),
+        }
+    }
+
+    fn propose_all(&mut self, id: u64, entries: Vec<Bytes>, cx: &mut ClusterContext<'_>) {
+        let of_stream = self.stream_replicas.get(&id).and_then(|replica| replica.leads);
+        let term = of_stream.or_else(|| self.consumers.get(&id)?.leads);
+        if let Some(term) = term.filter(|_| !entries.is_empty()) {
+            // A refusal means that the leadership has ended. The event for that follows, and drops the proposals in
+            // flight.
+            let _refused = self.groups.propose(id, term, entries, cx.time, cx.out);
+        }
+    }
+
+    /// Whether a message for a group is a forwarded proposal that must not get into its log. Every member would stop
+    /// at an entry that it cannot read, also after a restart. And a leader counts the messages and deliveries that
+    /// are in flight, so only it may propose those.
+    pub(crate) fn refuses_forwarded(
+        &self,
+        id: u64,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if !message.subject.starts_with(b"$NRG.P.") {
+            return false;
+        }
+        let data = &message.payload;
+        let is_sound = if id == self.meta.id {
+            Op::decode(data).is_ok()
+        } else if self.consumers.contains_key(&id) {
+            matches!(
+                consumer::decode(data),
+                Ok(ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_))
+            )
+        } else {
+            matches!(StreamOp::decode(data), Ok(StreamOp::Delete(_)))
+        };
+        if !is_sound {
+            let subject = String::from_utf8_lossy(&message.subject);
+            cx.out.log(Level::Warn, &format!("Ignored a bad forwarded proposal on {subject}"));
+        }
+        !is_sound
+    }
+
+    /// Proposes a client's purge or deletion, if the request is one and this server leads the stream's replicas.
+    pub(crate) fn change_stream(
+        &mut self,
+        stream: &str,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let Some(id) = cx.engine.hosted(&request.account, stream) else { return false };
+        let Some(group) = self.groups_of.get(&id).copied() else { return false };
+        let requested = || ClientRequest {
+            client: request.client.clone(),
+            stream: stream.to_owned(),
+            subject: request.subject.to_owned(),
+            reply: String::from_utf8_lossy(&request.message.reply).into_owned(),
+        };
+        let op = match call {
+            Call::Stream { call: StreamCall::Purge, .. } => {
+                let purge = purge_of(id, requested(), request, cx).map(StreamOp::Purge);
+                purge.map_err(|error| {
+                    self.respond_with(call, request, Err(error), Purged::default(), cx)
+                })
+            }
+            Call::Stream { call: StreamCall::MessageDelete, .. } => {
+                let delete = delete_of(id, requested(), request, cx).map(StreamOp::Delete);
+                delete.map_err(|error| {
+                    self.respond_with(call, request, Err(error), Success::default(), cx)
+                })
+            }
+            _ => return false,
+        };
+        if let Ok(op) = op {
+            if let (StreamOp::Purge(_), Some(stream)) = (&op, cx.engine.replica(id)) {
+                stream.purge_proposed();
+            }
+            self.propose_for_stream(group, id, Some(op), cx);
+        }
+        true
+    }
+}
+
+fn purge_of(
+    id: u64,
+    requested: ClientRequest,
+    request: &Request<'_>,
+    cx: &mut ClusterContext<'_>,
+) -> Result<Purge, ApiError> {
+    cx.engine.admit_request(&request.account, &request.message.header)?;
+    let body = &request.message.payload;
+    let last = cx.engine.stream(id).map_or(0, Stream::expected_last);
+    let mut wanted = None;
+    if !body.trim_ascii().is_empty() {
+        let shape = &shapes::STREAM_PURGE_REQUEST;
+        let read: requests::PurgeRequest =
+            cx.engine.read_request(request.subject, body, shape, cx.out)?;
+        let requests::PurgeRequest { mut sequence, keep, filter } = read;
+        // A reference server that replays a filtered purge would also purge later messages. And all
+        // replicas must continue at the same sequence, which must be one that they can store.
+        if (!filter.is_empty() && filter != ">") || sequence > MAX_SEQUENCE {
+            sequence = sequence.min(last.saturating_add(1));
+        }
+        wanted = Some(PurgeRequest { sequence, keep, filter });
+    }
+    let PurgeRequest { sequence, keep, .. } = wanted.clone().unwrap_or_default();
+    let (filter, below) = (SubjectFilter::All, StreamSequence::new(sequence));
+    cx.engine.check_removal(id, Some(&store::PurgeRequest { filter, below, keep }))?;
+    Ok(Purge { requested, last, request: wanted })
+}
+
+fn delete_of(
+    id: u64,
+    requested: ClientRequest,
+    request: &Request<'_>,
+    cx: &mut ClusterContext<'_>,
+) -> Result<Delete, ApiError> {
+    cx.engine.admit_request(&request.account, &request.message.header)?;
+    let body = &request.message.payload;
+    if body.trim_ascii().is_empty() {
+        return Err(ErrorKind::BadRequest.into());
+    }
+    let shape = &shapes::MSG_DELETE_REQUEST;
+    let read: MessageDeleteRequest =
+        cx.engine.read_request(request.subject, body, shape, cx.out)?;
+    cx.engine.check_removal(id, None)?;
+    // A reference server that replays the entry would delete the message that gets this sequence later.
+    if read.sequence > cx.engine.stream(id).map_or(0, Stream::expected_last) {
+        return Err(ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof));
+    }
+    Ok(Delete { requested, sequence: read.sequence, no_erase: read.no_erase })
+}

@@ -1,0 +1,81 @@
+//! The settings of a server and its cluster.
+
+use super::MetaCompaction;
+use super::replica::disk_reserve::DiskReserve;
+use super::{Compaction, Scrub};
+use crate::meta::nodes::Node;
+use crate::meta::placement::Rules;
+use crate::raft::Parameters;
+use crate::raft::types::PeerState;
+use jetstream::shard::Shard;
+use std::path::PathBuf;
+
+/// Cluster settings, from the configuration.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// This server's name, which must be unique.
+    pub server_name: String,
+    /// Its id.
+    pub server_id: String,
+    /// Its version.
+    pub version: String,
+    /// The cluster's name.
+    pub cluster: String,
+    /// JetStream's domain; may be empty.
+    pub domain: String,
+    /// The server expects to extend the domain of its leafnode hub, and so does not lead the meta group.
+    pub is_observer: bool,
+    /// The server's tags.
+    pub tags: Vec<String>,
+    /// The account in which servers talk to each other.
+    pub system_account: String,
+    /// The number of servers expected at the cluster's first start: the configured routes, plus the servers of other
+    /// clusters; at least 2.
+    pub expected_servers: u32,
+    /// Where streams may be placed.
+    pub rules: Rules,
+    /// Timers and thresholds of all RAFT groups.
+    pub raft: Parameters,
+    /// When snapshots replace the logs of streams and consumers.
+    pub compaction: Compaction,
+    /// When a snapshot replaces the log of the meta group.
+    pub meta_compaction: MetaCompaction,
+    /// `max_outstanding_catchup`: bytes that may be in flight to all replicas that catch up from this server; 0 for 32
+    /// MiB. Each replica may have one message in flight, however large.
+    pub max_catch_up_bytes: usize,
+    /// How fast replicas are read to find damage.
+    pub scrub: Scrub,
+    /// Bytes of disk space that are set aside until the disk is full; 0 for none.
+    pub disk_reserve_bytes: u64,
+}
+
+impl Settings {
+    /// The directory of the RAFT logs.
+    pub(super) fn logs_dir(&self, engine: &Shard) -> PathBuf {
+        engine.settings().store_dir.join(&self.system_account).join("_js_")
+    }
+
+    pub(super) fn disk_reserve(&self, engine: &Shard) -> DiskReserve {
+        DiskReserve::new(engine.disk().clone(), &self.logs_dir(engine), self.disk_reserve_bytes)
+    }
+
+    /// This server's node entry before it has published any statistics.
+    pub(super) fn own_node(&self) -> Node {
+        Node {
+            name: self.server_name.clone(),
+            server_id: self.server_id.clone(),
+            version: self.version.clone(),
+            cluster: self.cluster.clone(),
+            tags: self.tags.iter().map(|tag| tag.to_lowercase()).collect(),
+            jetstream: true,
+            domain: self.domain.clone(),
+            online: true,
+            ..Node::default()
+        }
+    }
+
+    /// The meta group of a cluster that has never run.
+    pub(super) fn first_members(&self, own: crate::raft::types::PeerId) -> PeerState {
+        PeerState::expecting(self.expected_servers.max(2), &[own])
+    }
+}

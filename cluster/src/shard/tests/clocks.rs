@@ -1,0 +1,69 @@
+//! Replicated consumers while wall clocks are set. Their logs and snapshots carry the times of the leader's clock.
+
+use super::script::{SECOND, text};
+use super::test_cluster::TestCluster;
+use jetstream::util::clock::WallClock;
+use jetstream::util::time::Timestamp;
+use serde_json::json;
+use std::time::Duration;
+
+/// Message 0 is unacknowledged, with an ack wait of 30 s. Message 1 has a NAK with a delay of 100 s.
+fn with_pending_messages() -> TestCluster {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({ "ack_wait": 30 * SECOND }));
+    cluster.fill(0..2);
+    let messages = cluster.fetch("c", 2);
+    cluster.ask(0, &text(&messages[1].reply), "-NAK 100s").expect("a confirmation");
+    cluster.seconds(1);
+    cluster
+}
+
+/// Sets the clocks of all servers; those that run notice it.
+fn set_clocks(cluster: &mut TestCluster, seconds: i64) {
+    let then = Timestamp::from_nanos(cluster.now.nanos() + seconds * SECOND);
+    let step =
+        WallClock::new(cluster.now, Duration::ZERO).look(then, Duration::ZERO).expect("a step");
+    for server in 0..cluster.servers() {
+        if cluster.runs(server) {
+            cluster.drive_all(server, |shard, _, _| shard.clock_stepped(step));
+        }
+    }
+    cluster.now = then;
+}
+
+/// At most 20 s may have passed since the deliveries.
+#[track_caller]
+fn assert_waits_keep_their_length(cluster: &mut TestCluster) {
+    assert!(cluster.consume("c", 2).is_empty(), "before the ack wait has ended");
+    cluster.seconds(35);
+    assert_eq!(cluster.consume("c", 2), ["0"], "after the ack wait");
+    cluster.seconds(70);
+    assert_eq!(cluster.consume("c", 2), ["1"], "after the delay");
+}
+
+/// Only the leader shifted the times of pending messages. Its successor waited until the clock was back.
+#[test]
+fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
+    for seconds in [-1_200, 1_200] {
+        let mut cluster = with_pending_messages();
+        set_clocks(&mut cluster, seconds);
+        cluster.step_down("S.c");
+        assert_waits_keep_their_length(&mut cluster);
+    }
+}
+
+/// A follower whose clock is behind its leader's sees the same: entries and snapshots from the future.
+#[test]
+fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
+    for has_snapshot in [false, true] {
+        let mut cluster = with_pending_messages();
+        if has_snapshot {
+            cluster.compact_logs();
+        }
+        (0..3).for_each(|server| cluster.kill(server, false));
+        set_clocks(&mut cluster, -1_200);
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(12);
+        assert_waits_keep_their_length(&mut cluster);
+    }
+}

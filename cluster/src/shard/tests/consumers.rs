@@ -1,0 +1,135 @@
+//! Consumers of streams with three copies.
+
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+fn with_messages(retention: &str, count: usize) -> TestCluster {
+    let mut cluster = TestCluster::new(3);
+    let config = json!({
+        "name": "S", "subjects": ["s.>"], "num_replicas": 3, "retention": retention,
+    });
+    cluster.api(0, "STREAM.CREATE.S", &config.to_string());
+    let requested = r#"{"stream_name":"S","config":{"durable_name":"c","ack_policy":"explicit","ack_wait":2000000000}}"#;
+    cluster.api(1, "CONSUMER.DURABLE.CREATE.S.c", requested);
+    for n in 0..count {
+        cluster.ask(n % 3, "s.a", &n.to_string()).expect("an acknowledgement");
+    }
+    cluster
+}
+
+/// The next message, and where it is acknowledged.
+pub(super) fn next(cluster: &mut TestCluster, server: usize) -> Option<(String, String)> {
+    let inbox = cluster.subscribe(server, "next");
+    let request = r#"{"batch":1,"expires":3000000000}"#;
+    cluster.publish(server, "$JS.API.CONSUMER.MSG.NEXT.S.c", "next", "", request);
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    for _ in 0..400 {
+        cluster.run_for(Duration::from_millis(10));
+        let messages = cluster.take(inbox);
+        if let Some(message) = messages.iter().find(|message| !message.payload.is_empty()) {
+            return Some((text(&message.payload), text(&message.reply)));
+        }
+    }
+    None
+}
+
+pub(super) fn consumer_leader(cluster: &mut TestCluster) -> usize {
+    let leads = |cluster: &mut TestCluster, server| cluster.leads_consumer(server);
+    (0..3).find(|server| leads(cluster, *server)).expect("a leader")
+}
+
+#[test]
+fn each_message_is_delivered_and_acknowledged_wherever_the_client_is() {
+    let mut cluster = with_messages("limits", 9);
+    for n in 0..9 {
+        let (body, reply) = next(&mut cluster, n % 3).expect("a message");
+        assert_eq!(body, n.to_string());
+        cluster.ask((n + 1) % 3, &reply, "+ACK").expect("a confirmation");
+    }
+    let info = cluster.api(2, "CONSUMER.INFO.S.c", "");
+    assert_eq!(info["ack_floor"]["stream_seq"], 9, "{info}");
+    assert_eq!((&info["num_ack_pending"], &info["num_pending"]), (&json!(0), &json!(0)));
+}
+
+#[test]
+fn another_server_goes_on_where_the_leader_was() {
+    let mut cluster = with_messages("limits", 8);
+    let mut seen: Vec<String> = Vec::new();
+    for _ in 0..4 {
+        let (body, reply) = next(&mut cluster, 0).expect("a message");
+        cluster.ask(0, &reply, "+ACK").expect("a confirmation");
+        seen.push(body);
+    }
+    let (unacknowledged, _) = next(&mut cluster, 0).expect("a message");
+    let leader = consumer_leader(&mut cluster);
+    cluster.kill(leader, true);
+    cluster.run_for(Duration::from_secs(12));
+    let client = (leader + 1) % 3;
+    let mut again = Vec::new();
+    while let Some((body, reply)) = next(&mut cluster, client) {
+        cluster.ask(client, &reply, "+ACK").expect("a confirmation");
+        again.push(body);
+    }
+    assert!(again.contains(&unacknowledged));
+    seen.extend(again);
+    seen.sort();
+    let all: Vec<String> = (0..8).map(|n| n.to_string()).collect();
+    assert_eq!(seen, all, "each is acknowledged once");
+}
+
+#[test]
+fn acknowledged_messages_of_a_work_queue_go_from_all_copies() {
+    let mut cluster = with_messages("workqueue", 6);
+    for _ in 0..4 {
+        let (_, reply) = next(&mut cluster, 2).expect("a message");
+        cluster.ask(2, &reply, "+ACK").expect("a confirmation");
+    }
+    cluster.run_for(Duration::from_secs(3));
+    for server in 0..3 {
+        let id = cluster.member(server).hosted("A", "S").expect("it has a copy");
+        let state = cluster.member(server).state_of_stream(id).expect("it is there");
+        assert_eq!((state.messages, state.first_seq.get()), (2, 5), "server {server}");
+    }
+}
+
+#[test]
+fn push_consumers_deliver_to_clients_of_other_servers() {
+    let mut cluster = with_messages("limits", 3);
+    let inbox = cluster.subscribe(2, "deliver");
+    let requested = r#"{"stream_name":"S","config":{"durable_name":"p","ack_policy":"none","deliver_subject":"deliver"}}"#;
+    cluster.api(0, "CONSUMER.DURABLE.CREATE.S.p", requested);
+    cluster.run_for(Duration::from_secs(1));
+    let bodies: Vec<Value> = cluster
+        .take(inbox)
+        .iter()
+        .map(|m| serde_json::from_slice(&m.payload).expect("JSON"))
+        .collect();
+    assert_eq!(bodies, [0, 1, 2]);
+}
+
+#[test]
+fn a_consumer_that_nobody_uses_goes_everywhere() {
+    let mut cluster = with_messages("limits", 1);
+    let requested = r#"{"stream_name":"S","config":{"name":"e","ack_policy":"explicit","inactive_threshold":2000000000}}"#;
+    cluster.api(2, "CONSUMER.CREATE.S.e", requested);
+    assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["consumers"], json!(["c", "e"]));
+    cluster.run_for(Duration::from_secs(10));
+    assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["consumers"], json!(["c"]));
+}
+
+#[test]
+fn a_consumer_rests_also_after_its_leader_is_gone() {
+    let mut cluster = with_messages("limits", 3);
+    let until = "2099-01-01T00:00:00Z";
+    let paused = cluster.api(0, "CONSUMER.PAUSE.S.c", &format!(r#"{{"pause_until":"{until}"}}"#));
+    assert_eq!(paused["paused"], true);
+    cluster.run_for(Duration::from_secs(1));
+    assert!(next(&mut cluster, 0).is_none());
+    cluster.api(1, "CONSUMER.LEADER.STEPDOWN.S.c", "");
+    cluster.run_for(Duration::from_secs(1));
+    assert!(next(&mut cluster, 1).is_none());
+    cluster.api(2, "CONSUMER.PAUSE.S.c", "");
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(next(&mut cluster, 2).expect("a message").0, "0");
+}

@@ -1,0 +1,55 @@
+//! The background comparison of replicas.
+
+use super::script::SECOND;
+use super::test_cluster::TestCluster;
+use crate::shard::{RepairCounts, Scrub, Settings};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+fn comparing(config: Value) -> TestCluster {
+    let scrub =
+        Scrub { first_after: Duration::ZERO, pause: Duration::from_secs(1), ..Scrub::default() };
+    let mut cluster = TestCluster::with(3, Settings { scrub, ..Settings::default() }, 0);
+    cluster.add_stream(config);
+    cluster
+}
+
+fn counts(cluster: &TestCluster, server: usize) -> RepairCounts {
+    cluster.running(server).repair_counts().expect("a cluster")
+}
+
+#[test]
+fn a_follower_that_lacks_a_message_in_a_later_part_says_so_once() {
+    let mut cluster = comparing(json!({ "storage": "memory" }));
+    let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.REPLICA_DIVERGED.S");
+    cluster.send_all(&[("s.a", "", "x".repeat(600_000).as_str()); 2]);
+    cluster.fill(0..3);
+    let follower = (cluster.leader_of("S") + 1) % 3;
+    let member = cluster.member(follower);
+    let replica = member.hosted("A", "S").and_then(|id| member.replica(id)).expect("a replica");
+    replica.store().remove(4.into()).expect("it is removed");
+    cluster.seconds(10);
+    let [advisory] = &cluster.take(advisories)[..] else {
+        panic!("one advisory\n{}", cluster.log())
+    };
+    let advisory: Value = serde_json::from_slice(&advisory.payload).expect("JSON");
+    assert_eq!(advisory["server"], format!("s{follower}"));
+    assert!(cluster.log().contains("differs from its leader between sequences 3 and 5"));
+    assert!(counts(&cluster, follower).mismatched > 1);
+    assert_eq!(counts(&cluster, (follower + 1) % 3).mismatched, 0);
+}
+
+#[test]
+fn expiring_messages_raise_no_alarm() {
+    let mut cluster = comparing(json!({ "max_age": 3 * SECOND, "allow_msg_ttl": true }));
+    cluster.transit().delay = Duration::from_millis(100);
+    for n in 0..600 {
+        let header = if n % 2 == 0 { "NATS/1.0\r\nNats-TTL: 1\r\n\r\n" } else { "" };
+        cluster.publish(0, "s.a", "", header, "m");
+        cluster.run_for(Duration::from_millis(30));
+    }
+    let all = (0..3)
+        .map(|at| counts(&cluster, at))
+        .fold(RepairCounts::default(), RepairCounts::with_shard);
+    assert!(all.compared >= 10 && all.mismatched == 0, "{all:?}");
+}

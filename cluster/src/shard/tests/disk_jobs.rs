@@ -1,0 +1,156 @@
+//! Replicas leave slow work on their stores to tasks, and still agree. [`TestCluster`] itself checks that no shard of a healthy
+//! server waits for a sync.
+
+use super::operator::assert_has;
+use super::script::{error_code, header, numbers, text};
+use super::test_cluster::TestCluster;
+use jetstream::disk::Disk;
+use serde_json::json;
+use std::time::Duration;
+
+/// The header lines of a batch's message.
+fn in_batch(number: usize, last: usize, lines: &str) -> String {
+    let commit = if number == last { "\r\nNats-Batch-Commit: 1" } else { "" };
+    format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {number}{commit}{lines}")
+}
+
+/// A large stream's roll-up waited for the end of the replica's turn. The messages before that displaced old ones, and
+/// their number differed between replicas.
+#[test]
+fn messages_behind_a_rollup_find_the_room_that_it_makes() {
+    for (storage, is_batch) in [("file", false), ("memory", false), ("file", true)] {
+        let mut cluster = TestCluster::with_stream(json!({
+            "storage": storage, "max_msgs": 1_100, "allow_rollup_hdrs": true, "allow_atomic": true,
+        }));
+        cluster.fill(0..1_000);
+        cluster.send_all(&[("s.key", "", "old"); 100]);
+        let lines = |number, lines: &str| match is_batch {
+            true => in_batch(number, 21, &format!("\r\n{lines}")),
+            false => lines.to_owned(),
+        };
+        let (rollup, rest): (_, Vec<_>) =
+            (lines(1, "Nats-Rollup: sub"), (2..=21).map(|n| lines(n, "A: b")).collect());
+        let mut messages = vec![("s.key", &*rollup, "new")];
+        messages.extend(rest.iter().map(|lines| ("s.a", &**lines, "behind")));
+        assert!(cluster.send_all(&messages).iter().all(|response| error_code(response) == 0));
+        assert_eq!(cluster.extent("S"), [1_020, 2, 1_121], "{storage}, in a batch: {is_batch}");
+    }
+}
+
+#[test]
+fn a_rollup_of_a_small_bucket_at_its_limit_syncs_in_a_task() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }));
+    cluster.fill(0..5);
+    assert_has!(cluster.send("s.a", "Nats-Rollup: sub", "new"), { "seq": 6 });
+    assert_eq!((cluster.content("S"), cluster.syncs_in_steps), (vec!["new".to_owned()], 0));
+}
+
+/// Replay finds a displaced message missing, and stores everything from there on again.
+#[test]
+fn a_task_truncates_a_replica_for_its_replay() {
+    for is_batch in [false, true] {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "max_msgs_per_subject": 2, "allow_atomic": true }));
+        let lines: Vec<_> =
+            (1..=5).map(|n| if is_batch { in_batch(n, 5, "") } else { String::new() }).collect();
+        let (subjects, bodies) = (["s.b", "s.a", "s.a", "s.a", "s.a"], numbers(0..5));
+        let messages: Vec<_> = (0..5).map(|n| (subjects[n], &*lines[n], &*bodies[n])).collect();
+        cluster.send_all(&messages);
+        let follower = cluster.followers("S")[0];
+        let member = cluster.member(follower);
+        let id = member.hosted("A", "S").expect("a replica");
+        member.replica(id).expect("a replica").sync().expect("synced");
+        cluster.kill(follower, false);
+        cluster.start(follower);
+        assert_eq!(cluster.content("S"), ["0", "3", "4"]);
+        let member = cluster.running(follower);
+        let replica = member.hosted("A", "S").and_then(|id| member.stream(id)).expect("a replica");
+        assert!(replica.removed_bytes() > 0, "nothing was truncated");
+        assert_eq!(cluster.syncs_in_steps, 0, "in a batch: {is_batch}");
+    }
+}
+
+#[test]
+fn a_large_batch_is_stored_in_parts_and_seen_as_a_whole() {
+    let mut cluster = TestCluster::with_stream(json!({ "allow_atomic": true }));
+    let inbox = cluster.subscribe(0, "watch");
+    cluster.add_consumer(json!({ "deliver_subject": "watch", "ack_policy": "none" }));
+    let (leader, body) = (cluster.leader_of("S"), "x".repeat(60_000));
+    for number in 1..=600 {
+        cluster.publish(
+            leader,
+            "s.a",
+            "",
+            &header(&in_batch(number, 600, "")),
+            &body[..number * 100],
+        );
+    }
+    let stored = |cluster: &TestCluster| {
+        let member = cluster.running(leader);
+        let stream = member.hosted("A", "S").and_then(|id| member.stream(id)).expect("a replica");
+        (stream.last_sequence().get(), stream.committed_sequence().get())
+    };
+    cluster.settle_until(|cluster| stored(cluster).0 > 0);
+    let (last, visible) = stored(&cluster);
+    assert!((1..600).contains(&last) && visible == 0, "{last} stored, {visible} visible");
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!((cluster.extent("S"), cluster.take(inbox).len()), (vec![600, 1, 600], 600));
+}
+
+/// The replica went on with the next entry, and kept the messages for good.
+#[test]
+fn a_rollup_that_fails_for_a_while_is_repeated() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }));
+    cluster.fill(0..5);
+    let (leader, follower) = (cluster.leader_of("S"), cluster.followers("S")[0]);
+    let id = cluster.running(follower).hosted("A", "S").expect("a replica");
+    cluster.transit().job_time = [(follower, Duration::from_millis(50))].into();
+    cluster.publish(leader, "s.a", "", &header("Nats-Rollup: sub"), "new");
+    cluster.wait_until("the roll-up's task", |cluster| !cluster.running(follower).can_apply(id));
+    cluster.disk(follower).fill_up();
+    cluster.disk(follower).set_descriptors(Some(0));
+    cluster.wait_until("its failure", |cluster| cluster.log().contains("failed to store"));
+    cluster.disk(follower).set_capacity(None);
+    cluster.disk(follower).set_descriptors(None);
+    cluster.send("s.b", "", "later");
+    cluster.seconds(5);
+    assert_eq!(cluster.content("S"), ["new", "later"]);
+}
+
+#[test]
+fn publishers_that_have_waited_for_the_sync_of_a_scale_up_are_answered() {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+    let leader = cluster.leader_of("S");
+    cluster.transit().job_time = [(leader, Duration::from_millis(20))].into();
+    let inbox = cluster.subscribe(leader, "answer");
+    cluster.begin_edit(json!({ "num_replicas": 3 }));
+    let mut sent = 0;
+    while cluster.subjects_of(leader, false).contains(&"s.>".to_owned()) && sent < 2_000 {
+        cluster.publish(leader, "s.a", "answer", "", "x");
+        cluster.run_for(Duration::from_millis(5));
+        sent += 1;
+    }
+    cluster.converge();
+    let responses = cluster.take(inbox);
+    let stored =
+        responses.iter().filter(|response| !text(&response.payload).contains("error")).count();
+    assert!(stored < sent, "no message has waited");
+    assert_eq!((responses.len(), cluster.content("S").len()), (sent, stored));
+}
+
+#[test]
+fn many_orphaned_logs_are_removed_by_several_checks() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.stop(0);
+    for number in 0..200 {
+        let log = format!("/js/$SYS/_js_/C-R3F-{number}");
+        cluster.disk(0).create_dir_all(log.as_ref()).expect("a directory");
+    }
+    assert_eq!(cluster.stored_logs(0).len(), 201);
+    cluster.start(0);
+    cluster.seconds(60);
+    assert_eq!(cluster.stored_logs(0).len(), 1);
+    assert_eq!(cluster.syncs_in_steps, 4);
+}

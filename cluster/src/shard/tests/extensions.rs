@@ -1,0 +1,71 @@
+//! Dead letters and order per key of a replicated consumer, over changes of its leader.
+
+use super::consumers::{consumer_leader, next};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// A work queue `S` with three replicas, these messages on `s.<first letter>`, and a consumer `c`.
+fn work_queue(consumer: &Value, bodies: &[&str]) -> TestCluster {
+    let mut cluster = TestCluster::new(3);
+    let stream =
+        json!({"name": "S", "subjects": ["s.>"], "num_replicas": 3, "retention": "workqueue"});
+    cluster.api(0, "STREAM.CREATE.S", &stream.to_string());
+    let request = json!({"stream_name": "S", "config": consumer});
+    cluster.api(1, "CONSUMER.DURABLE.CREATE.S.c", &request.to_string());
+    for body in bodies {
+        cluster.ask(0, &format!("s.{}", &body[..1]), body).expect("an acknowledgement");
+    }
+    cluster
+}
+
+/// Kills the consumer's leader and waits for the next one; returns a server that runs.
+fn fail_over(cluster: &mut TestCluster) -> usize {
+    let leader = consumer_leader(cluster);
+    cluster.kill(leader, true);
+    cluster.run_for(Duration::from_secs(15));
+    (leader + 1) % 3
+}
+
+#[test]
+fn the_next_leader_stores_the_dead_letter() {
+    let consumer = json!({
+        "durable_name": "c", "ack_policy": "explicit", "max_deliver": 1,
+        "ack_wait": 1_000_000_000, "metadata": {"dead_letter_subject": "DEAD"},
+    });
+    let mut cluster = work_queue(&consumer, &["poison"]);
+    next(&mut cluster, 0).expect("a message");
+    cluster.run_for(Duration::from_secs(3));
+    assert_eq!(cluster.api(0, "CONSUMER.INFO.S.c", "")["dead_letters"]["waiting"], 1);
+    let client = fail_over(&mut cluster);
+    assert_eq!(cluster.api(client, "STREAM.INFO.S", "")["state"]["messages"], 1);
+    // The server that was killed may be chosen for the new stream.
+    cluster.start((client + 2) % 3);
+    cluster.run_for(Duration::from_secs(5));
+    cluster.api(client, "STREAM.CREATE.DEAD", r#"{"name":"DEAD","num_replicas":2}"#);
+    cluster.run_for(Duration::from_secs(10));
+    assert_eq!(cluster.api(client, "STREAM.INFO.DEAD", "")["state"]["messages"], 1);
+    assert_eq!(cluster.api(client, "STREAM.INFO.S", "")["state"]["messages"], 0);
+    assert_eq!(next(&mut cluster, client), None);
+}
+
+#[test]
+fn the_next_leader_keeps_subjects_in_order() {
+    let consumer = json!({
+        "durable_name": "c", "ack_policy": "explicit", "ack_wait": 600_000_000_000_i64,
+        "metadata": {"max_ack_pending_per_subject": "1"},
+    });
+    let mut cluster = work_queue(&consumer, &["a1", "a2", "a3", "b1"]);
+    let (first, mut ack) = next(&mut cluster, 0).expect("a message");
+    let (second, _) = next(&mut cluster, 0).expect("a message");
+    assert_eq!([first, second], ["a1", "b1"]);
+    let client = fail_over(&mut cluster);
+    for expected in ["a2", "a3"] {
+        assert_eq!(next(&mut cluster, client), None);
+        cluster.ask(client, &ack, "+ACK").expect("a confirmation");
+        let body;
+        (body, ack) = next(&mut cluster, client).expect("a message");
+        assert_eq!(body, expected);
+        assert!(ack.starts_with("$JS.ACK.S.c.1."), "its first delivery: {ack}");
+    }
+}

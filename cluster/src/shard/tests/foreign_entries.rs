@@ -1,0 +1,264 @@
+//! Log entries that an older server, a newer one or a defect has written.
+
+use super::operator::{assert_has, assert_refused, durable};
+use super::script::numbers;
+use super::test_cluster::TestCluster;
+use crate::meta::assignment::Proposed;
+use crate::meta::op::Op;
+use jetstream::api::level::{API_LEVEL, REQUIRED_LEVEL};
+use jetstream::metadata::Metadata;
+use serde_json::{Value, json};
+
+/// Replaces the metadata of the stream `S` or its consumer `S.c` in the meta group.
+fn set_metadata(cluster: &mut TestCluster, asset: &str, metadata: Metadata) {
+    let op = if asset == "S" {
+        let mut stream = cluster.assignment("S");
+        let mut config = stream.stream.config;
+        config.metadata = metadata;
+        stream.stream = Proposed::new(config);
+        Op::UpdateStream(stream)
+    } else {
+        let mut consumer =
+            (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+        let mut config = consumer.consumer.config;
+        config.metadata = metadata;
+        consumer.consumer = Proposed::new(config);
+        Op::AssignConsumer(consumer)
+    };
+    cluster.propose_to_meta(&op);
+    cluster.seconds(1);
+}
+
+/// Has an asset require an API level; returns the reason why it is offline then.
+fn require_level(cluster: &mut TestCluster, asset: &str, level: u32) -> String {
+    let mut metadata = Metadata::default();
+    metadata.insert(REQUIRED_LEVEL, &level.to_string());
+    set_metadata(cluster, asset, metadata);
+    format!("unsupported - required API level: {level}, current API level: {API_LEVEL}")
+}
+
+/// Runs `check` before and after all servers restart from their snapshots. They must be healthy, or a downgrade
+/// could not go on.
+fn also_after_a_restart(cluster: &mut TestCluster, check: impl Fn(&mut TestCluster)) {
+    for restarts in [false, true] {
+        if restarts {
+            cluster.compact_logs();
+            cluster.restart_all(false);
+        }
+        check(cluster);
+        assert_eq!([0, 1, 2].map(|server| cluster.health_problem(server)), [None, None, None]);
+    }
+}
+
+#[test]
+fn assets_of_a_newer_api_level_are_offline_until_they_are_deleted() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.add_consumer(durable("other", json!({})));
+    cluster.fill(0..2);
+    for level in [98, 99] {
+        let reason = require_level(&mut cluster, "S.c", level);
+        also_after_a_restart(&mut cluster, |cluster| {
+            assert_refused(&cluster.info("S.c"), 10195, &reason);
+            assert_refused(&cluster.info("S"), 10194, "stopped - unsupported consumer \"c\"");
+            assert_has!(cluster.call("CONSUMER.NAMES.S", Value::Null), { "consumers": ["c", "other"] });
+            let list = cluster.call("CONSUMER.LIST.S", Value::Null);
+            assert_has!(list, { "consumers": [], "missing": ["c", "other"], "offline": { "c": reason } });
+        });
+    }
+    cluster.call_ok("CONSUMER.DELETE.S.c", Value::Null);
+    cluster.settled("S.other");
+    assert_eq!(cluster.consume("other", 2), numbers(0..2));
+
+    for level in [98, 99] {
+        let reason = require_level(&mut cluster, "S", level);
+        also_after_a_restart(&mut cluster, |cluster| {
+            assert_refused(&cluster.info("S"), 10194, &reason);
+            assert_has!(cluster.call("STREAM.NAMES", Value::Null), { "streams": ["S"] });
+            let list = cluster.call("STREAM.LIST", Value::Null);
+            assert_has!(list, { "streams": [], "missing": ["S"], "offline": { "S": reason } });
+        });
+    }
+    cluster.call_ok("STREAM.DELETE.S", Value::Null);
+    assert!(cluster.assignments().snapshot().is_empty());
+}
+
+#[test]
+fn a_configuration_with_an_unknown_field_is_unsupported_and_kept() {
+    let assignment =
+        r#"{"stream":"S","name":"c","consumer":{"unknown":true},"group":{"name":"G"}}"#;
+    let mut compressed = minlz::Writer::new(vec![9]);
+    std::io::Write::write_all(&mut compressed, assignment.as_bytes()).expect("written");
+    std::io::Write::flush(&mut compressed).expect("written");
+    let stream = b"\0{\"stream\":{\"unknown\":true},\"group\":{\"name\":\"G\"}}".to_vec();
+    for entry in [stream, [&[1], assignment.as_bytes()].concat(), compressed.get_ref().clone()] {
+        let op = Op::decode(&entry).expect("an operation");
+        let reason = match &op {
+            Op::AssignStream(stream) => stream.stream.unsupported(),
+            Op::AssignConsumer(consumer) => consumer.consumer.unsupported(),
+            _ => None,
+        };
+        assert_eq!(reason, Some("unsupported - config error: unknown field \"unknown\""));
+        assert!(super::script::text(&op.encode()).contains(r#"{"unknown":true}"#));
+    }
+}
+
+#[test]
+fn assets_from_before_api_levels_get_their_level_with_an_update_not_with_a_repeated_create() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    ["S", "S.c"]
+        .into_iter()
+        .for_each(|asset| set_metadata(&mut cluster, asset, Metadata::default()));
+    let metadata = json!({ REQUIRED_LEVEL: "0", "_nats.ver": "2.15.0", "_nats.level": "5" });
+    let stream =
+        json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3, "metadata": metadata });
+    let consumer = |action: &str| {
+        let config = durable("c", json!({ "ack_policy": "explicit", "metadata": metadata }));
+        json!({ "stream_name": "S", "config": config, "action": action })
+    };
+    for (call, request, level) in [
+        ("STREAM.CREATE.S", stream.clone(), Value::Null),
+        ("STREAM.UPDATE.S", stream, json!("0")),
+        ("CONSUMER.CREATE.S.c", consumer("create"), Value::Null),
+        ("CONSUMER.CREATE.S.c", consumer("update"), json!("0")),
+    ] {
+        assert_eq!(
+            cluster.call_ok(call, request)["config"]["metadata"][REQUIRED_LEVEL],
+            level,
+            "{call}"
+        );
+    }
+}
+
+#[test]
+fn a_malformed_entry_stops_its_group_and_shows_in_the_health_check() {
+    for (asset, entry, problem) in [
+        ("S", [6, 1, 2, 3], "stream write error"),
+        ("S.c", [255, 1, 2, 3], "consumer write error"),
+        ("", [255, 1, 2, 3], "meta layer apply error"),
+    ] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.add_stream(json!({ "name": "T" }));
+        cluster.propose_bytes(asset, &entry);
+        cluster.seconds(10);
+        let problems = [0, 1, 2].map(|server| cluster.health_problem(server));
+        assert!(problems.iter().flatten().any(|found| found.contains(problem)), "{problems:?}");
+        assert_has!(cluster.send("T", "", "other groups go on"), { "seq": 1 });
+    }
+}
+
+#[test]
+fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
+    use crate::entries::{consumer, stream};
+    use crate::raft::types::{Entry, EntryKind};
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..3);
+    assert_eq!(cluster.fetch("c", 2).len(), 2);
+    let delete =
+        stream::Delete { requested: stream::ClientRequest::default(), sequence: 3, no_erase: true };
+    let of_stream =
+        stream::encode_all([stream::StreamOp::Delete(delete)].into_iter()).expect("an entry");
+    let of_consumer = consumer::encode_all(&[jetstream::consumer::ConsumerOp::Acked {
+        consumer: 1.into(),
+        stream: 1.into(),
+    }]);
+    for (asset, operations) in [("S", of_stream), ("S.c", of_consumer)] {
+        let removal = Entry { kind: EntryKind::RemovePeer, data: "stranger".into() };
+        let normal = operations.into_iter().map(|data| Entry { kind: EntryKind::Normal, data });
+        cluster.with_leader(asset, |raft, time, effects| {
+            let entries = [removal].into_iter().chain(normal);
+            raft.propose(raft.hard_state().term, entries, time, effects).expect("it leads");
+        });
+    }
+    assert_eq!(cluster.content("S"), numbers(0..2));
+    // A leader knows its own operations before they are committed, so it shows this one only as a follower.
+    cluster.step_down("S.c");
+    cluster.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
+}
+
+/// Commits the assignment of `S` or `S.c` again, with one more field in its configuration.
+fn commit_with_field(cluster: &mut TestCluster, asset: &str, field: &str, value: Value) {
+    let (op, config) = match asset {
+        "S" => (Op::UpdateStream(cluster.assignment("S")), "stream"),
+        _ => {
+            let consumer = cluster.assignments().consumer("A", "S", "c").expect("a consumer");
+            (Op::AssignConsumer((**consumer).clone()), "consumer")
+        }
+    };
+    let entry = op.encode();
+    let mut json: Value = serde_json::from_slice(&entry[1..]).expect("JSON");
+    json[config][field] = value;
+    cluster.propose_bytes("", &[&entry[..1], json.to_string().as_bytes()].concat());
+    cluster.seconds(1);
+}
+
+#[test]
+fn an_unreadable_configuration_takes_only_its_asset_offline() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.add_stream(json!({ "name": "T" }));
+    for (asset, field, code, delete) in [
+        ("S.c", "pause_until", 10195, "CONSUMER.DELETE.S.c"),
+        ("S", "max_msgs", 10194, "STREAM.DELETE.S"),
+    ] {
+        commit_with_field(&mut cluster, asset, field, "nonsense".into());
+        also_after_a_restart(&mut cluster, |cluster| {
+            assert_eq!(cluster.info(asset)["error"]["err_code"], code);
+            assert!(cluster.send("T", "", "other streams go on")["seq"].as_u64() > Some(0));
+        });
+        cluster.call_ok(delete, Value::Null);
+        cluster.seconds(5);
+    }
+    assert_has!(cluster.call("STREAM.NAMES", Value::Null), { "streams": ["T"] });
+}
+
+#[test]
+fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
+    use crate::entries::stream::{Purge, PurgeRequest, StreamOp};
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..2);
+    commit_with_field(&mut cluster, "S.c", "pause_until", "10000-01-01T04:59:59Z".into());
+    let request = Some(PurgeRequest { sequence: 1 << 62, ..PurgeRequest::default() });
+    let purge = StreamOp::Purge(Purge { last: 2, request, ..Purge::default() });
+    for op in [purge, StreamOp::Gap { first: 3, count: 1 << 62 }] {
+        cluster.propose_bytes("S", &op.encode().expect("an entry"));
+    }
+    cluster.seconds(1);
+    also_after_a_restart(&mut cluster, |cluster| {
+        cluster.settled("S.c");
+        assert_has!(cluster.info("S.c"), { "paused": true });
+        assert_has!(cluster.info("S"), { "state": { "messages": 0, "last_seq": 2 } });
+    });
+}
+
+#[test]
+fn an_assignment_that_would_be_offline_is_not_proposed() {
+    let mut servers = TestCluster::with_stream(json!({}));
+    let mut stream = servers.assignment("S");
+    let mut config = stream.stream.config;
+    config.metadata.insert(REQUIRED_LEVEL, "99");
+    stream.stream = Proposed::new(config);
+    let leader = servers.meta_leader().expect("a leader");
+    servers.inside(leader, "", |cluster, cx| cluster.propose(Op::UpdateStream(stream), cx));
+    servers.seconds(1);
+    assert_eq!(servers.assignment("S").stream.unsupported(), None);
+}
+
+#[test]
+fn an_empty_stream_without_sequences_left_gains_replicas() {
+    use jetstream::store::file::record::MAX_SEQUENCE;
+    for storage in ["file", "memory"] {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "num_replicas": 1, "storage": storage }));
+        cluster.call_ok("STREAM.PURGE.S", json!({ "seq": MAX_SEQUENCE }));
+        assert_has!(cluster.send("s.a", "", "last"), { "seq": MAX_SEQUENCE });
+        cluster.call_ok("STREAM.PURGE.S", Value::Null);
+        assert!(cluster.try_update("S", json!({ "num_replicas": 3 }))["error"].is_null());
+        cluster.settled("S");
+        assert_eq!([0, 1, 2].map(|server| cluster.health_problem(server)), [None, None, None]);
+    }
+}

@@ -1,0 +1,115 @@
+//! Clusters whose disks fill up.
+
+use super::script::error_code;
+use super::test_cluster::TestCluster;
+use crate::shard::Settings;
+use serde_json::json;
+
+const STORE_FAILED: u64 = 10077;
+
+fn with_reserve() -> TestCluster {
+    let mut cluster =
+        TestCluster::with(3, Settings { disk_reserve_bytes: 400_000, ..Settings::default() }, 0);
+    (0..3).for_each(|server| cluster.disk(server).set_reports_room(true));
+    // Only now do the disks allocate space.
+    cluster.restart_all(false);
+    cluster.add_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster
+}
+
+fn leave_free(cluster: &TestCluster, server: usize, bytes: u64) {
+    cluster.disk(server).set_capacity(Some(cluster.disk(server).used() + bytes));
+}
+
+/// Publishes a message of 50 kB each second; returns how many were acknowledged.
+fn publish(cluster: &mut TestCluster, subject: &str, count: usize) -> usize {
+    let acks = (0..count).flat_map(|_| cluster.send_all(&[(subject, "", &"x".repeat(50_000))]));
+    acks.filter(|ack| error_code(ack) == 0).count()
+}
+
+/// No log could take an entry, so there was no leader, and no way to make room.
+#[test]
+fn a_stream_is_read_and_purged_when_a_majority_of_disks_is_full() {
+    let cases = [[0, 0, 0], [900_000; 3], [90_000_000, 200_000, 1_500_000]];
+    for (free, restarts) in cases.into_iter().flat_map(|free| [(free, false), (free, true)]) {
+        let mut cluster = with_reserve();
+        cluster.hand_over("S", 0);
+        let mut stored = publish(&mut cluster, "s.a", 20);
+        (0..3).for_each(|server| leave_free(&cluster, server, free[server]));
+        stored += publish(&mut cluster, "s.a", 30);
+        if restarts {
+            cluster.restart_all(false);
+        }
+        assert_eq!(error_code(&cluster.send("s.a", "", "more")), STORE_FAILED, "{free:?}");
+        cluster.api(0, "STREAM.MSG.GET.S", &json!({ "seq": stored }).to_string());
+        cluster.seconds(15);
+        assert_eq!(
+            cluster.consume("c", 100).get(..stored).map(<[_]>::len),
+            Some(stored),
+            "{free:?}"
+        );
+        cluster.api(0, "STREAM.PURGE.S", "");
+        cluster.seconds(10);
+        assert_eq!(publish(&mut cluster, "s.a", 2), 2, "{free:?}\n{}", cluster.log());
+    }
+}
+
+#[test]
+fn unreplicated_streams_leave_the_reserve_alone() {
+    let mut cluster = with_reserve();
+    cluster.add_stream(json!({ "name": "ONE", "num_replicas": 1 }));
+    cluster.add_stream(json!({ "name": "MEMORY", "storage": "memory" }));
+    (0..3).for_each(|server| cluster.disk(server).fill_up());
+    cluster.seconds(2);
+    assert_eq!((publish(&mut cluster, "ONE", 3), publish(&mut cluster, "MEMORY", 3)), (0, 3));
+    cluster.api(0, "STREAM.DELETE.S", "");
+    (0..3).for_each(|server| cluster.disk(server).set_capacity(None));
+    cluster.seconds(2);
+    assert_eq!(publish(&mut cluster, "ONE", 3), 3);
+}
+
+#[test]
+fn mirrors_and_sources_copy_what_they_refused_on_full_disks() {
+    for replicas in [1, 3] {
+        let mut cluster = with_reserve();
+        cluster.add_stream(json!({ "name": "O", "storage": "memory", "subjects": ["o.*"] }));
+        let origin = json!({ "name": "O", "filter_subject": "o.a" });
+        cluster.add_stream(json!({ "name": "M", "mirror": origin, "num_replicas": replicas }));
+        cluster.add_stream(json!({ "name": "C", "sources": [origin], "num_replicas": replicas }));
+        cluster.seconds(3);
+        (0..3).for_each(|server| cluster.disk(server).fill_up());
+        cluster.seconds(2);
+        cluster.send_all(&[("o.a", "", "1"), ("o.b", "", "2"), ("o.a", "", "3")]);
+        (0..3).for_each(|server| cluster.disk(server).set_capacity(None));
+        cluster.seconds(60);
+        for replica in ["M", "C"] {
+            assert_eq!(
+                cluster.info(replica)["state"]["messages"],
+                2,
+                "{replica}, {replicas} replicas"
+            );
+        }
+    }
+}
+
+/// Every retry logged that the replica had recovered, and then that it had failed.
+#[test]
+fn a_disk_that_stays_full_is_not_reported_at_every_retry() {
+    // Room for nothing, for opening the log, and for the entry but not the message.
+    for free in [0, 20_000, 80_000] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let full = cluster.follower("S");
+        cluster.disk(full).set_reports_room(true);
+        leave_free(&cluster, full, free);
+        publish(&mut cluster, "s.a", 1);
+        cluster.seconds(10);
+        let before = cluster.log().len();
+        cluster.seconds(30);
+        let log = cluster.log();
+        let reports = log[before..].trim().lines();
+        assert!(reports.count() <= 3, "{free}: {}", &log[before..]);
+        cluster.disk(full).set_capacity(None);
+        assert_eq!(cluster.content("S").len(), 1);
+    }
+}

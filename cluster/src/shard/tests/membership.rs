@@ -1,0 +1,312 @@
+//! Servers that join the cluster, and servers that an operator removes or evacuates.
+
+use super::operator::{assert_has, assert_refused, durable, ephemeral};
+use super::script::{error_code, numbers};
+use super::test_cluster::TestCluster;
+use crate::meta::assignment::ConsumerAssignment;
+use crate::meta::nodes::peer_id;
+use crate::meta::op::Op;
+use serde_json::{Value, json};
+
+/// Asks for a server to leave the stream `S` (`STREAM.PEER.…`) or all streams (`SERVER.…`).
+fn dismiss(cluster: &mut TestCluster, call: &str, server: usize) -> Value {
+    let request = json!({ "peer": format!("s{server}") });
+    if call.starts_with("SERVER") {
+        cluster.call_as_system(call, request)
+    } else {
+        cluster.call(&format!("{call}.S"), request)
+    }
+}
+
+fn change_meta_leader(cluster: &mut TestCluster) {
+    assert_has!(cluster.call_as_system("META.LEADER.STEPDOWN", Value::Null), { "success": true });
+    cluster.seconds(2);
+}
+
+#[test]
+fn new_servers_join_the_meta_group_and_a_removed_one_may_return_later() {
+    let mut cluster = TestCluster::new(2);
+    for size in [3, 4] {
+        cluster.add_server();
+        cluster.seconds(5);
+        assert_eq!(cluster.meta_size(), size);
+    }
+    cluster.take_down(3);
+    assert_eq!(cluster.meta_size(), 4);
+    assert_has!(dismiss(&mut cluster, "SERVER.REMOVE", 3), { "success": true });
+    cluster.start(3);
+    cluster.seconds(60);
+    assert_eq!(cluster.meta_size(), 3);
+    cluster.seconds(260);
+    assert_eq!(cluster.meta_size(), 4, "{}", cluster.log());
+}
+
+/// The successful removal once had no audit advisory.
+#[test]
+fn the_removal_of_a_server_is_answered_and_audited_when_it_has_a_quorum() {
+    let mut cluster = TestCluster::new(5);
+    cluster.make_meta_leader(0);
+    let (inbox, audits) = (
+        cluster.subscribe_as_system(0, "first"),
+        cluster.subscribe_as_system(0, "$JS.EVENT.ADVISORY.API"),
+    );
+    (2..5).for_each(|server| cluster.kill(server, false));
+    cluster.publish_as_system(0, "$JS.API.SERVER.REMOVE", "first", br#"{"peer":"s4"}"#);
+    cluster.seconds(1);
+    assert!(cluster.take(inbox).is_empty());
+    for server in [4, 3] {
+        assert_refused(&dismiss(&mut cluster, "SERVER.REMOVE", server), 10202, "");
+    }
+    cluster.start(2);
+    cluster.seconds(3);
+    assert_has!(cluster.take_json(inbox)[0], { "success": true });
+    assert_refused(&dismiss(&mut cluster, "SERVER.REMOVE", 4), 10044, "");
+    let respond = |audit: &Value| {
+        serde_json::from_str(audit["response"].as_str().expect("text")).expect("JSON")
+    };
+    let codes: Vec<u64> =
+        cluster.take_json(audits).iter().map(|audit| error_code(&respond(audit))).collect();
+    assert_eq!(codes, [10202, 10202, 0, 10044]);
+}
+
+#[test]
+fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_joins() {
+    for (call, replicas, peers_left, messages_left) in [
+        ("STREAM.PEER.REMOVE", 1, 1, 0),
+        ("STREAM.PEER.REMOVE", 3, 2, 5),
+        ("STREAM.PEER.EVACUATE", 1, 1, 5),
+        ("STREAM.PEER.EVACUATE", 3, 3, 5),
+        ("SERVER.REMOVE", 1, 1, 0),
+        ("SERVER.REMOVE", 3, 2, 5),
+        ("SERVER.EVACUATE", 1, 1, 5),
+        ("SERVER.EVACUATE", 3, 2, 5),
+    ] {
+        let case = format!("{call}, {replicas} replicas");
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..5);
+        let leaving = cluster.leader("S");
+        cluster.make_meta_leader((leaving + 1) % 3);
+        let is_refused = peers_left == 3;
+        assert_eq!(
+            error_code(&dismiss(&mut cluster, call, leaving)),
+            if is_refused { 10075 } else { 0 },
+            "{case}"
+        );
+        let peers = cluster.settled("S");
+        assert_eq!((peers.len(), peers.contains(&leaving)), (peers_left, is_refused), "{case}");
+        assert_eq!(cluster.settled("S.c"), peers, "{case}");
+        assert_eq!(cluster.meta_size(), if call == "SERVER.REMOVE" { 2 } else { 3 });
+        assert_has!(cluster.send("s.a", "", "5"), { "seq": messages_left + 1 });
+
+        let settled = cluster.assignments().clone();
+        change_meta_leader(&mut cluster);
+        assert!(
+            *cluster.assignments() == settled,
+            "{case}: a new meta leader finds nothing to change"
+        );
+
+        let newcomer = cluster.add_server();
+        cluster.seconds(5);
+        let healed = if peers_left < replicas { [peers, vec![newcomer]].concat() } else { peers };
+        assert_eq!(
+            [cluster.settled("S"), cluster.settled("S.c")],
+            [healed.clone(), healed],
+            "{case}"
+        );
+        assert_eq!(cluster.content("S").len(), messages_left + 1);
+        assert_eq!(cluster.assignment("S").group.excluded, []);
+    }
+}
+
+#[test]
+fn scaling_down_drops_the_offline_peer_that_could_not_be_evacuated() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.take_down(2);
+    let group = cluster.assignment("S").group;
+    assert_refused(&dismiss(&mut cluster, "STREAM.PEER.EVACUATE", 2), 10075, "");
+    assert_eq!(cluster.assignment("S").group, group);
+    cluster.update("S", json!({ "num_replicas": 2 }));
+    assert_eq!(cluster.settled("S"), [0, 1]);
+}
+
+#[test]
+fn the_only_server_of_a_cluster_cannot_be_removed_from_its_stream() {
+    let mut cluster = TestCluster::super_cluster(&[1, 1, 1]);
+    cluster.add_stream(json!({ "num_replicas": 1 }));
+    assert_refused(&dismiss(&mut cluster, "STREAM.PEER.REMOVE", 0), 10075, "");
+    assert_eq!(cluster.settled("S"), [0]);
+}
+
+#[test]
+fn an_evacuated_server_stays_excluded_only_while_the_stream_lacks_a_replica() {
+    for scales_down in [true, false] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.make_meta_leader(0);
+        dismiss(&mut cluster, "SERVER.EVACUATE", 2);
+        assert_eq!(cluster.settled("S"), [0, 1]);
+        assert_eq!(cluster.assignment("S").group.excluded, [peer_id("s2")]);
+        if scales_down {
+            cluster.update("S", json!({ "num_replicas": 2 }));
+            cluster.settled("S");
+            cluster.update("S", json!({ "num_replicas": 3 }));
+            assert_eq!(cluster.settled("S"), [0, 1, 2]);
+        } else {
+            dismiss(&mut cluster, "SERVER.REMOVE", 2);
+            change_meta_leader(&mut cluster);
+            assert_eq!(cluster.assignment("S").group.excluded, [peer_id("s2")]);
+            cluster.add_server();
+            cluster.seconds(5);
+            assert_eq!(cluster.settled("S"), [0, 1, 3]);
+        }
+        assert_eq!(cluster.assignment("S").group.excluded, []);
+    }
+}
+
+#[test]
+fn a_new_meta_leader_fills_a_replica_that_the_last_one_found_no_server_for() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.make_meta_leader(0);
+    cluster.drop_messages("ID3.STATSZ", Some(0));
+    cluster.add_server();
+    cluster.seconds(5);
+    dismiss(&mut cluster, "SERVER.EVACUATE", 2);
+    assert_eq!(cluster.settled("S"), [0, 1]);
+    cluster.make_meta_leader(1);
+    cluster.drop_nothing();
+    cluster.seconds(11);
+    assert_eq!([cluster.settled("S"), cluster.settled("S.c")], [[0, 1, 3]; 2]);
+}
+
+#[test]
+fn a_new_meta_leader_brings_a_consumer_back_to_the_peers_of_its_stream() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    let mut stray: ConsumerAssignment =
+        (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    stray.group.peers[2] = peer_id("removed long ago");
+    cluster.propose_to_meta(&Op::AssignConsumer(stray));
+    cluster.seconds(1);
+    change_meta_leader(&mut cluster);
+    assert_eq!(cluster.settled("S.c"), [0, 1, 2]);
+}
+
+#[test]
+fn consumers_leave_a_departing_peer_and_otherwise_stay_where_they_are() {
+    for (call, servers, replicas) in [
+        ("STREAM.PEER.REMOVE", 3, 1),
+        ("STREAM.PEER.EVACUATE", 3, 1),
+        ("STREAM.PEER.REMOVE", 4, 3),
+        ("STREAM.PEER.EVACUATE", 4, 3),
+        ("SERVER.EVACUATE", 3, 3),
+    ] {
+        let mut cluster = TestCluster::new(servers);
+        cluster.add_stream(json!({ "num_replicas": replicas }));
+        cluster.add_consumer(json!({}));
+        cluster.add_consumer(ephemeral());
+        let leaving = cluster.leader("S.e");
+        let mut singles = vec![("e".to_owned(), leaving)];
+        for n in 0..8 {
+            let name = format!("single{n}");
+            let mut config =
+                if n % 2 == 0 { durable(&name, json!({ "num_replicas": 1 })) } else { ephemeral() };
+            config["name"] = name.as_str().into();
+            cluster.add_consumer(config);
+            singles.push((name.clone(), cluster.leader(&format!("S.{name}"))));
+        }
+        assert_has!(dismiss(&mut cluster, call, leaving), { "success": true });
+        cluster.settled("S");
+        cluster.add_server();
+        cluster.seconds(5);
+        let peers = cluster.settled("S");
+        assert_eq!((cluster.settled("S.c"), peers.len()), (peers.clone(), replicas));
+        cluster.fill(0..1);
+        for (n, (name, before)) in singles.into_iter().enumerate() {
+            let (asset, is_ephemeral) = (format!("S.{name}"), n % 2 == 0);
+            if before == leaving && is_ephemeral && call.ends_with("REMOVE") {
+                assert_refused(&cluster.info(&asset), 10014, "");
+                continue;
+            }
+            let [host] = cluster.settled(&asset)[..] else { panic!("{call}: {name} has grown") };
+            assert!(
+                peers.contains(&host) && (host == before) == (before != leaving),
+                "{call}: {name}"
+            );
+            assert_eq!(cluster.consume(&name, 1), ["0"], "{call}: {name}");
+        }
+    }
+}
+
+#[test]
+fn a_removed_peer_that_has_not_heard_of_it_does_not_rejoin_the_group() {
+    let mut cluster = TestCluster::new(5);
+    cluster.add_stream(json!({}));
+    let (leader, leaving) = (cluster.leader("S"), cluster.follower("S"));
+    cluster.make_meta_leader(leader);
+    cluster.drop_messages("_meta_", Some(leaving));
+    dismiss(&mut cluster, "STREAM.PEER.REMOVE", leaving);
+    for n in 0..3 {
+        cluster.fill(n..n + 1);
+    }
+    cluster.drop_nothing();
+    let peers = cluster.settled("S");
+    assert!(peers.len() == 3 && !peers.contains(&leaving));
+    for server in peers {
+        let groups = cluster
+            .running(server)
+            .group_reports(|asset, _| asset.stream == "S", cluster.now)
+            .expect("reports");
+        assert!(
+            groups[0].size == 3
+                && groups[0].peers.iter().all(|peer| peer.name != format!("s{leaving}"))
+        );
+    }
+    assert_eq!(cluster.content("S"), numbers(0..3));
+}
+
+#[test]
+fn the_replacement_of_a_removed_server_is_in_the_streams_cluster() {
+    let mut cluster = TestCluster::super_cluster(&[2, 4]);
+    cluster.add_stream(json!({}));
+    cluster.fill(0..3);
+    let leaving = cluster.follower("S");
+    dismiss(&mut cluster, "SERVER.REMOVE", leaving);
+    assert_eq!(
+        cluster.settled("S"),
+        (2..6).filter(|server| *server != leaving).collect::<Vec<_>>()
+    );
+    assert_eq!(cluster.content("S"), numbers(0..3));
+}
+
+#[test]
+fn a_step_down_hands_over_to_a_peer_that_fits_its_placement() {
+    let mut cluster = TestCluster::super_cluster(&[3, 2]);
+    cluster.add_stream(json!({ "retention": "interest" }));
+    cluster.add_consumer(json!({}));
+    for (asset, call) in
+        [("S", "STREAM.LEADER.STEPDOWN.S"), ("S.c", "CONSUMER.LEADER.STEPDOWN.S.c")]
+    {
+        cluster.make_leader(asset, 0);
+        for placement in [
+            json!({ "cluster": "unknown" }),
+            json!({ "cluster": "C1" }),
+            json!({ "preferred": "unknown" }),
+            json!({ "preferred": "s0" }),
+            json!({ "tags": ["unknown"] }),
+            json!({ "tags": ["s1", "s2"] }),
+        ] {
+            assert_has!(cluster.call(call, json!({ "placement": placement })), { "error": { "code": 400, "err_code": 10005 } });
+        }
+        for (placement, successors) in [
+            (json!({ "tags": ["s1"] }), 1..2),
+            (json!({ "tags": ["s2", "C0"] }), 2..3),
+            (json!({ "cluster": "C0", "tags": ["s0"] }), 0..1),
+            (json!({ "cluster": "C0" }), 1..3),
+        ] {
+            cluster.call_ok(call, json!({ "placement": placement }));
+            cluster.seconds(1);
+            assert!(successors.contains(&cluster.leader(asset)), "{placement}");
+        }
+    }
+}

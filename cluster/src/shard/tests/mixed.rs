@@ -1,0 +1,447 @@
+//! Changes of peers beside servers that claim version 2.14. `tests/jetstream_cluster/mixed.rs` runs the
+//! same with real Go servers.
+
+use super::features::{back_up, restore};
+use super::script::{SECOND, error_code, numbers, text};
+use super::test_cluster::TestCluster;
+use crate::meta::assignment::{ConsumerAssignment, Proposed};
+use crate::meta::convergence::{Asset, Reconcile};
+use crate::meta::group::{Desired, Group};
+use crate::meta::nodes::peer_id;
+use crate::meta::op::Op;
+use crate::raft::types::PeerId;
+use serde_json::{Value, json};
+use std::io::Read;
+
+/// The stream has ten messages, of which its consumer has acknowledged four.
+fn filled(replicas: usize) -> TestCluster {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..10);
+    assert_eq!(cluster.consume("c", 4), numbers(0..4));
+    cluster
+}
+
+fn claim_old_version(cluster: &mut TestCluster, servers: &[usize]) {
+    cluster.old_servers = servers.to_vec();
+    cluster.seconds(11);
+}
+
+fn scale(cluster: &mut TestCluster, replicas: usize) -> Value {
+    let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": replicas });
+    let response = cluster.ask(0, "$JS.API.STREAM.UPDATE.S", &config.to_string());
+    response.unwrap_or_else(|| panic!("no answer\n{}", cluster.log()))
+}
+
+fn hosts(cluster: &TestCluster) -> Vec<usize> {
+    (0..cluster.servers()).filter(|n| cluster.running(*n).hosted("A", "S").is_some()).collect()
+}
+
+#[track_caller]
+fn assert_nothing_is_lost(cluster: &mut TestCluster) {
+    cluster.seconds(20);
+    assert_eq!(
+        cluster.api(0, "STREAM.INFO.S", "")["cluster"]["desired"],
+        Value::Null,
+        "{}",
+        cluster.log()
+    );
+    cluster.fill(10..11);
+    assert_eq!(cluster.content("S"), numbers(0..11));
+    assert_eq!(cluster.consume("c", 10), numbers(4..11));
+}
+
+#[test]
+fn an_old_peer_leaves_first_when_a_stream_scales_to_one_replica() {
+    for place in 0..2 {
+        let mut cluster = filled(3);
+        let old = (cluster.leader_of("S") + place) % 3;
+        claim_old_version(&mut cluster, &[old]);
+        assert_eq!(scale(&mut cluster, 1)["config"]["num_replicas"], 1);
+        assert!(!hosts(&cluster).contains(&old), "it would stop replicating");
+        assert_nothing_is_lost(&mut cluster);
+    }
+}
+
+#[test]
+fn a_stream_with_a_quorum_of_old_peers_scales_to_one_replica_by_way_of_two() {
+    let mut cluster = filled(3);
+    let new = (cluster.leader_of("S") + 1) % 3;
+    claim_old_version(&mut cluster, &[(new + 1) % 3, (new + 2) % 3]);
+    assert_eq!(error_code(&scale(&mut cluster, 1)), 10069);
+    assert_eq!(error_code(&scale(&mut cluster, 2)), 0);
+    cluster.seconds(10);
+    cluster.ask(
+        0,
+        "$JS.API.STREAM.UPDATE.S",
+        r#"{"name":"S","subjects":["s.>"],"num_replicas":1}"#,
+    );
+    assert_nothing_is_lost(&mut cluster);
+    assert_eq!(hosts(&cluster), [new]);
+}
+
+#[test]
+fn a_stream_does_not_scale_to_one_replica_while_only_an_old_peer_has_a_consumer() {
+    let mut cluster = filled(3);
+    let single = json!({ "name": "one", "durable_name": "one", "num_replicas": 1 });
+    let host = cluster.add_consumer(single)["cluster"]["leader"].clone();
+    let old = (0..3).find(|n| host == format!("s{n}")).expect("a server");
+    claim_old_version(&mut cluster, &[old]);
+    let refusal = scale(&mut cluster, 1)["error"]["description"].to_string();
+    assert!(refusal.contains(r#"consumer \"one\""#), "{refusal}");
+    assert_nothing_is_lost(&mut cluster);
+}
+
+#[test]
+fn a_single_replica_moves_between_old_servers() {
+    let mut cluster = filled(1);
+    let before = hosts(&cluster);
+    claim_old_version(&mut cluster, &[0, 1, 2]);
+    let config = json!({ "name": "S", "subjects": ["s.>"], "placement": { "cluster": "C" } });
+    cluster.api(0, "STREAM.UPDATE.S", &config.to_string());
+    assert_nothing_is_lost(&mut cluster);
+    assert_ne!(hosts(&cluster), before);
+}
+
+/// The consumer arrived first, took the empty replica for a stream that had lost its messages, and started again.
+#[test]
+fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
+    let mut cluster = filled(1);
+    let before = hosts(&cluster);
+    claim_old_version(&mut cluster, &[0, 1, 2]);
+    cluster.drop_messages(".S-R1F-", None);
+    let config = json!({ "name": "S", "subjects": ["s.>"], "placement": { "cluster": "C" } });
+    cluster.ask(0, "$JS.API.STREAM.UPDATE.S", &config.to_string());
+    cluster.seconds(10);
+    assert_ne!(cluster.hosts("S.c"), before, "the consumer has moved");
+    assert_eq!(cluster.hosts("S.c").len(), 1);
+    cluster.drop_nothing();
+    assert_nothing_is_lost(&mut cluster);
+}
+
+/// A meta leader of version 2.14 does not mark the new peer of a move as one that joins. When the first request for
+/// votes was lost, that peer was elected, and the stream and its consumer went on without their data.
+#[test]
+fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
+    let mut cluster = filled(1);
+    let from = hosts(&cluster)[0];
+    let to = (from + 1) % 3;
+    claim_old_version(&mut cluster, &[0, 1, 2]);
+    let peers: Vec<_> = [from, to].iter().map(|n| peer_id(&format!("s{n}"))).collect();
+    let moving = |group: &Group| Group { peers: peers.clone(), preferred: None, ..group.clone() };
+    let stream = cluster.assignment("S");
+    let consumer = (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    for group in [&stream.group.name, &consumer.group.name] {
+        cluster.drop_messages(&format!("$NRG.V.{group}"), Some(to));
+    }
+    cluster.propose_to_meta(&Op::UpdateStream(stream.with_group(moving(&stream.group))));
+    let group = moving(&consumer.group);
+    cluster.propose_to_meta(&Op::AssignConsumer(ConsumerAssignment { group, ..consumer }));
+    cluster.seconds(60);
+    cluster.drop_nothing();
+    assert_nothing_is_lost(&mut cluster);
+    assert_eq!(hosts(&cluster), [to]);
+}
+
+/// A Go leader of version 2.15 has the change of its stream turned into a desired state. The consumer's leader then
+/// waited for a desired state of its own, which it never gets beside an old peer.
+#[test]
+fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
+    let mut cluster = filled(3);
+    let old = (cluster.leader_of("S") + 1) % 3;
+    claim_old_version(&mut cluster, &[old]);
+    let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 2 });
+    let meta_leader = cluster.meta_leader().expect("a meta leader");
+    cluster.publish(meta_leader, "$JS.API.STREAM.UPDATE.S", "reply", "", &config.to_string());
+    cluster.run_for(std::time::Duration::ZERO);
+    let stream = Asset { account: "A".to_owned(), stream: "S".to_owned(), consumer: None };
+    let request = Reconcile { term: 1, ..Reconcile::default() }.encode(&stream);
+    cluster.publish_as_system(old, "$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE", "", &request);
+    cluster.run_for(std::time::Duration::from_millis(1));
+    assert!(cluster.assignment("S").group.desired.is_some());
+    assert_nothing_is_lost(&mut cluster);
+    assert_eq!(cluster.hosts("S.c"), hosts(&cluster));
+    assert!(!hosts(&cluster).contains(&old));
+}
+
+/// Such a move needs further assignments, and each makes version 2.14 stop replicating.
+#[test]
+fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
+    let mut cluster = filled(1);
+    let host = hosts(&cluster)[0];
+    cluster.make_meta_leader((host + 1) % 3);
+    claim_old_version(&mut cluster, &[(host + 1) % 3, (host + 2) % 3]);
+    // Only servers of this kind listen there.
+    cluster.without_subscriptions("$JSC.STORED.", |cluster| {
+        let refusal = cluster.try_update("S", json!({ "placement": { "cluster": "C" } }));
+        assert_eq!(error_code(&refusal), 10069, "{refusal}");
+        let request = json!({ "peer": format!("s{host}") });
+        assert_eq!(error_code(&cluster.call("STREAM.PEER.EVACUATE.S", request.clone())), 10069);
+        cluster.call_as_system("SERVER.EVACUATE", request);
+    });
+    assert_nothing_is_lost(&mut cluster);
+    assert_eq!(hosts(&cluster), [host]);
+}
+
+/// The request reached a new Go leader before its subscription, and the next one came after it had handed over.
+#[test]
+fn a_catch_up_starts_as_soon_as_the_leader_listens() {
+    for seconds in [4, 5] {
+        let mut cluster = filled(3);
+        let behind = (cluster.leader_of("S") + 1) % 3;
+        cluster.take_down(behind);
+        cluster.fill(10..20);
+        cluster.discard_log(Some("S"));
+        let is_complete =
+            |cluster: &TestCluster| cluster.log().contains("Catchup for stream 'A > S' complete");
+        cluster.without_subscriptions("$JSC.SYNC.", |cluster| {
+            cluster.start(behind);
+            cluster.seconds(seconds);
+        });
+        assert!(!is_complete(&cluster));
+        cluster.run_for(std::time::Duration::from_millis(300));
+        assert!(is_complete(&cluster), "{}", cluster.log());
+    }
+}
+
+/// Assigns the consumer `c` of a stream with ten messages as a Go server does: with its state in the assignment.
+fn assigned_with_state(replicas: usize, state: impl Fn(&TestCluster) -> Value) -> TestCluster {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+    cluster.add_consumer(json!({ "ack_wait": 5 * SECOND }));
+    cluster.fill(0..10);
+    let assignment = (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    cluster.api(0, "CONSUMER.DELETE.S.c", "");
+    cluster.seconds(1);
+    let state = Some(state(&cluster).to_string().as_bytes().into());
+    cluster.propose_to_meta(&Op::AssignConsumer(ConsumerAssignment { state, ..assignment }));
+    cluster
+}
+
+/// The state was ignored, so a consumer that a Go server had restored started again when this server came to lead it.
+#[test]
+fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignment() {
+    for (replicas, restarts) in [(1, false), (1, true), (3, false), (3, true)] {
+        let mut cluster = assigned_with_state(replicas, |cluster| {
+            json!({
+                "delivered": { "consumer_seq": 5, "stream_seq": 5 },
+                "ack_floor": { "consumer_seq": 3, "stream_seq": 3 },
+                "pending": { "4": { "Sequence": 4, "Timestamp": cluster.now.nanos() } },
+            })
+        });
+        if restarts {
+            // The consumer has no leader yet, and the meta snapshot has no states.
+            cluster.drop_messages(".C-R3F-", None);
+            cluster.seconds(1);
+            cluster.compact_logs();
+            cluster.restart_all(true);
+            cluster.drop_nothing();
+        }
+        cluster.seconds(15);
+        assert_eq!(
+            cluster.consume("c", 10),
+            ["3", "5", "6", "7", "8", "9"],
+            "{replicas} {restarts}"
+        );
+    }
+}
+
+/// Version 2.14 hands a consumer to another server without its pending messages when a stream scales down.
+#[test]
+fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pending_ones() {
+    let mut cluster = assigned_with_state(1, |_| {
+        json!({
+            "delivered": { "consumer_seq": 6, "stream_seq": 6 },
+            "ack_floor": { "consumer_seq": 4, "stream_seq": 4 },
+        })
+    });
+    assert_nothing_is_lost(&mut cluster);
+}
+
+/// A restore on a server of version 2.14 failed for the newer format, and tar backups lacked replicated consumers.
+#[test]
+fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_on_a_new_one() {
+    let mut cluster = filled(3);
+    claim_old_version(&mut cluster, &[0, 1]);
+    let (backup, chunks) = back_up(&mut cluster);
+    let mut archive = Vec::new();
+    minlz::Reader::new(&chunks.concat()[..]).read_to_end(&mut archive).expect("S2");
+    assert_eq!(&archive[257..262], b"ustar");
+    cluster.api(0, "STREAM.DELETE.S", "");
+    assert_eq!(restore(&mut cluster, &backup["config"], &chunks)["state"]["messages"], 10);
+    assert!(
+        cluster.assignment("S").group.scale_up,
+        "Go peers would elect one of themselves meanwhile"
+    );
+    cluster.seconds(3);
+    assert_eq!(cluster.leader_of("S"), 2);
+    assert_nothing_is_lost(&mut cluster);
+}
+
+/// The final assignment came while the old peers were still members. They deleted their logs, and the three that
+/// were left of six never had a quorum again.
+#[test]
+fn a_stream_that_moves_off_all_its_peers_keeps_its_quorum() {
+    let mut cluster = TestCluster::new(6);
+    cluster.add_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..10);
+    assert_eq!(cluster.consume("c", 4), numbers(0..4));
+    let before = hosts(&cluster);
+    claim_old_version(&mut cluster, &[0, 1, 2, 3, 4, 5]);
+    let config = json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3, "placement": { "cluster": "C" } });
+    cluster.api(0, "STREAM.UPDATE.S", &config.to_string());
+    assert_nothing_is_lost(&mut cluster);
+    assert!(hosts(&cluster).iter().all(|host| !before.contains(host)), "{before:?}");
+}
+
+fn peer(server: usize) -> PeerId {
+    peer_id(&format!("s{server}"))
+}
+
+/// The group with a desired state on these servers, as a Go meta leader of version 2.15 begins a change.
+fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
+    let desired = Desired {
+        id: "begun".to_owned(),
+        peers: servers.iter().copied().map(peer).collect(),
+        cluster: "C".to_owned(),
+        scale_down: servers.len() > replicas,
+        ..Desired::default()
+    };
+    Group { desired: Some(Box::new(desired)), preferred: None, ..group.clone() }
+}
+
+fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], replicas: usize) {
+    let old = cluster.assignment("S");
+    let mut config = old.stream.config.clone();
+    config.num_replicas = replicas as i64;
+    let mut new = old.with_group(desiring(&old.group, servers, replicas));
+    new.stream = Proposed::new(config);
+    cluster.propose_to_meta(&Op::UpdateStream(new));
+}
+
+/// Answers `RAFTZ` for ten seconds in the name of an old server, which says of every group that it is in `state`.
+fn reply_with_raftz(cluster: &mut TestCluster, server: usize, state: &str) {
+    let requests =
+        cluster.subscribe_as_system(server, &format!("$SYS.REQ.SERVER.ID{server}.RAFTZ"));
+    for _ in 0..40 {
+        cluster.run_for(std::time::Duration::from_millis(250));
+        for request in cluster.take(requests) {
+            let body: Value = serde_json::from_slice(&request.payload).expect("JSON");
+            let group = json!({ "id": peer(server).to_string(), "state": state, "applied": 9, "pindex": 9 });
+            let response =
+                json!({ "data": { "A": { body["group"].as_str().expect("a name"): group } } });
+            cluster.publish_as_system(
+                server,
+                &text(&request.reply),
+                "",
+                response.to_string().as_bytes(),
+            );
+        }
+    }
+    cluster.unsubscribe(requests);
+}
+
+/// Such changes stayed unfinished, also after this server had become the meta leader.
+#[test]
+fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
+    for (before, after, moves) in
+        [(3, 5, false), (3, 2, false), (3, 3, true), (1, 3, false), (1, 1, true)]
+    {
+        let mut cluster = TestCluster::new(6);
+        cluster.add_stream(json!({ "num_replicas": before }));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..10);
+        assert_eq!(cluster.consume("c", 4), numbers(0..4));
+        let (leader, present) = (cluster.leader_of("S"), hosts(&cluster));
+        claim_old_version(&mut cluster, &[leader]);
+        // An old leader never asks for the next step.
+        cluster.drop_messages(".RECONCILE", None);
+        let others = (0..6).filter(|server| !present.contains(server));
+        let kept = present.iter().copied().filter(|_| !moves);
+        let target: Vec<usize> = kept.chain(others).take(after.max(before)).collect();
+        begin_stream_change(&mut cluster, &target, after);
+        cluster.seconds(1);
+        let successor = (cluster.meta_leader().expect("a meta leader") + 1) % 6;
+        cluster.make_meta_leader(successor);
+        let stream = cluster.assignment("S").group;
+        let consumer = &cluster.assignments().consumer("A", "S", "c").expect("a consumer").group;
+        assert!(consumer.peers.iter().all(|peer| stream.has(*peer)), "they would refuse it");
+        reply_with_raftz(&mut cluster, leader, "FOLLOWER");
+        assert_eq!(cluster.assignment("S").group.desired.is_some(), before > 1);
+        reply_with_raftz(&mut cluster, leader, "LEADER");
+        assert_nothing_is_lost(&mut cluster);
+        let hosts = hosts(&cluster);
+        assert!(
+            hosts.len() == after && hosts.iter().all(|host| target.contains(host)),
+            "{hosts:?}"
+        );
+        assert_eq!(cluster.hosts("S.c"), hosts);
+    }
+}
+
+#[test]
+fn a_consumers_desired_state_that_an_old_leader_ignores_is_rewritten() {
+    let mut cluster = filled(3);
+    let leader = cluster.consumer_leader();
+    claim_old_version(&mut cluster, &[leader]);
+    cluster.drop_messages(".RECONCILE", None);
+    let mut consumer =
+        (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    let mut config = consumer.consumer.config.clone();
+    config.num_replicas = 1;
+    consumer.consumer = Proposed::new(config);
+    consumer.group = desiring(&consumer.group, &[0, 1, 2], 1);
+    cluster.propose_to_meta(&Op::AssignConsumer(consumer));
+    reply_with_raftz(&mut cluster, leader, "LEADER");
+    assert_nothing_is_lost(&mut cluster);
+    assert_eq!(cluster.hosts("S.c").len(), 1);
+}
+
+/// Version 2.14 has stopped replicating by then, so no other peer has all messages.
+#[test]
+fn a_stream_that_an_old_leader_was_told_to_scale_to_one_replica_stays_on_that_leader() {
+    let mut cluster = filled(3);
+    let leader = cluster.leader_of("S");
+    claim_old_version(&mut cluster, &[leader]);
+    cluster.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
+    begin_stream_change(&mut cluster, &[0, 1, 2], 1);
+    // The consumer cannot arrive, and the stream's assignment has to stay as it is meanwhile.
+    cluster.drop_messages(".C-R3F-", None);
+    let begun = cluster.assignment("S").group;
+    reply_with_raftz(&mut cluster, leader, "LEADER");
+    assert_eq!(cluster.assignment("S").group, begun);
+    cluster.drop_nothing();
+    cluster.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
+    reply_with_raftz(&mut cluster, leader, "LEADER");
+    assert_nothing_is_lost(&mut cluster);
+    assert_eq!((hosts(&cluster), cluster.hosts("S.c")), (vec![leader], vec![leader]));
+}
+
+/// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT group. Its
+/// successor had them unassigned while the consumer still needed them.
+#[test]
+fn a_peer_beside_an_old_one_is_not_unassigned_while_it_hosts_a_consumer() {
+    let mut cluster = filled(3);
+    let leader = cluster.leader_of("S");
+    let (stays, old) = ([leader, (leader + 1) % 3], (leader + 2) % 3);
+    claim_old_version(&mut cluster, &[old]);
+    cluster.drop_messages(".C-R3F-", None);
+    begin_stream_change(&mut cluster, &stays, 2);
+    cluster.seconds(1);
+    let desired = cluster.assignment("S").group.desired.expect("the consumer holds it up");
+    let meta_peers = Some(stays.map(peer).to_vec());
+    let request =
+        Reconcile { id: desired.id, term: desired.term, meta_peers, ..Reconcile::default() };
+    let stream = Asset { account: "A".to_owned(), stream: "S".to_owned(), consumer: None };
+    cluster.publish_as_system(
+        leader,
+        "$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE",
+        "",
+        &request.encode(&stream),
+    );
+    cluster.seconds(1);
+    assert_eq!(cluster.hosts("S.c"), [0, 1, 2]);
+    cluster.drop_nothing();
+    assert_nothing_is_lost(&mut cluster);
+    assert!(!hosts(&cluster).contains(&old));
+}

@@ -1,0 +1,169 @@
+//! Streams that lose peers, and get others.
+
+use super::script::{error_code, numbers};
+use super::test_cluster::{Profile, TestCluster};
+use crate::meta::group::Group;
+use crate::meta::op::Op;
+use crate::meta::placement::Rules;
+use crate::shard::Settings;
+use serde_json::json;
+
+fn with_messages(mut cluster: TestCluster, config: serde_json::Value) -> TestCluster {
+    cluster.add_stream(config);
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..10);
+    assert_eq!(cluster.consume("c", 4), numbers(0..4));
+    cluster
+}
+
+#[test]
+fn a_removed_peer_that_comes_back_stores_each_message_once() {
+    let mut cluster = with_messages(TestCluster::new(4), json!({}));
+    let (peers, first) = (cluster.peers("S"), cluster.followers("S")[0]);
+    let spare = (0..4).find(|server| !peers.contains(server)).expect("a fourth server");
+    let stored = |cluster: &TestCluster, server| {
+        cluster.running(server).usage().used.get(jetstream::config::StorageType::File)
+    };
+    let bytes = stored(&cluster, first);
+    for (leaves, comes) in [(first, spare), (spare, first)] {
+        assert_eq!(cluster.remove_peer(leaves), 0);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), numbers(0..10));
+        assert_eq!((stored(&cluster, leaves), stored(&cluster, comes)), (0, bytes));
+    }
+}
+
+#[test]
+fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_successor() {
+    let mut cluster = with_messages(TestCluster::new(4), json!({}));
+    let dead = cluster.followers("S")[0];
+    let id = cluster.cluster_of(dead).own;
+    (0..4).for_each(|server| cluster.stop(server));
+    let others: Vec<usize> = (0..4).filter(|server| *server != dead).collect();
+    others.iter().for_each(|server| cluster.start(*server));
+    cluster.converge();
+    for (request, code) in
+        [(json!({ "peer_id": "some_bad" }), 10044), (json!({ "peer_id": id.to_string() }), 0)]
+    {
+        assert_eq!(error_code(&cluster.administer("SERVER.REMOVE", &request.to_string())[0]), code);
+    }
+    cluster.converge();
+    for asset in ["", "S", "S.c"] {
+        for server in &others {
+            let group = cluster.group_id(*server, asset).expect("a replica");
+            let shard = if asset.is_empty() {
+                cluster.meta_of(*server)
+            } else {
+                cluster.cluster_of(*server)
+            };
+            let members = &shard.groups.raft(group).expect("a member").members().peers;
+            assert!(
+                members.len() == 3 && !members.contains(&id),
+                "{asset} on {server}: {members:?}"
+            );
+        }
+    }
+    assert_eq!(cluster.consume("c", 10), numbers(4..10));
+}
+
+/// Server `n` is in zone `n % 3`.
+#[test]
+fn a_removed_peer_is_replaced_only_within_its_zone() {
+    for (servers, expected) in [(6, 3), (4, 2)] {
+        let rules = Rules { unique_tag: "az:".to_owned(), ..Rules::default() };
+        let in_zone = |n| Profile { tags: vec![format!("az:{}", n % 3)], ..Profile::default() };
+        let cluster = TestCluster::of(
+            (0..servers).map(in_zone).collect(),
+            Settings { rules, ..Settings::default() },
+            0,
+        );
+        let mut cluster = with_messages(cluster, json!({}));
+        let removed =
+            cluster.peers("S").into_iter().find(|peer| peer % 3 == 1).expect("one in each zone");
+        assert_eq!(cluster.remove_peer(removed), 0);
+        cluster.converge();
+        let peers = cluster.peers("S");
+        let zones: std::collections::BTreeSet<usize> = peers.iter().map(|peer| peer % 3).collect();
+        assert!(
+            !peers.contains(&removed) && (peers.len(), zones.len()) == (expected, expected),
+            "{peers:?}"
+        );
+        assert_eq!(cluster.consume("c", 10), numbers(4..10));
+    }
+}
+
+#[test]
+fn a_stream_avoids_and_leaves_servers_with_an_excluded_tag() {
+    let mut cluster = with_messages(TestCluster::new(3), json!({}));
+    let without = |tags: &[&str]| json!({ "tags": tags });
+    for (replicas, tags) in [(1, &["!s0", "!s1", "!s2"][..]), (2, &["!s0", "!s1"]), (3, &["!s1"])] {
+        let config = json!({ "name": "T", "num_replicas": replicas, "placement": without(tags) });
+        let error = cluster.call("STREAM.CREATE.T", config.clone())["error"].to_string();
+        assert!(error.contains("tags excluded") && error.contains("'s1'"), "{error}");
+    }
+    assert_eq!(
+        error_code(&cluster.try_update("S", json!({ "placement": without(&["!s0"]) }))),
+        10005
+    );
+    cluster.edit("S", json!({ "num_replicas": 2 }));
+    let leader = cluster.leading("S");
+    cluster.edit("S", json!({ "placement": without(&[&format!("!s{leader}")]) }));
+    assert_eq!(cluster.peers("S"), (0..3).filter(|server| *server != leader).collect::<Vec<_>>());
+    assert_eq!(cluster.consume("c", 10), numbers(4..10));
+}
+
+/// Old versions recorded no cluster in an assignment; a cluster may also have been renamed since.
+#[test]
+fn a_stream_scales_up_whose_assignment_names_no_cluster_and_moves_from_an_unknown_one() {
+    for cluster in ["", "OLD"] {
+        let mut servers = with_messages(TestCluster::new(3), json!({ "num_replicas": 1 }));
+        let group = Group { cluster: cluster.to_owned(), ..servers.assigned("S") };
+        let stream = servers.meta_of(0).meta.assignments().stream("A", "S").expect("a stream");
+        let update = Op::UpdateStream(stream.assignment.with_group(group)).encode();
+        servers.publish_as_system(0, "$NRG.P._meta_", "", &update);
+        servers.seconds(1);
+        assert_eq!(servers.assigned("S").cluster, cluster);
+        if !cluster.is_empty() {
+            assert_eq!(error_code(&servers.try_update("S", json!({ "num_replicas": 3 }))), 10005);
+            servers.edit("S", json!({ "placement": { "cluster": "C" } }));
+        }
+        servers.edit("S", json!({ "num_replicas": 3 }));
+        assert_eq!((servers.content("S"), &*servers.assigned("S").cluster), (numbers(0..10), "C"));
+    }
+}
+
+#[test]
+fn a_move_keeps_the_old_peer_while_the_catch_up_of_the_new_one_stalls() {
+    let mut cluster = with_messages(TestCluster::new(3), json!({ "num_replicas": 1 }));
+    let (old, new) = (cluster.leading("S"), (cluster.leading("S") + 1) % 3);
+    cluster.mute(&["$JSC.R."]);
+    cluster.begin_edit(json!({ "placement": { "tags": [format!("s{new}")] } }));
+    for _ in 0..10 {
+        cluster.seconds(7);
+        let replica = cluster.info_of("S")["cluster"]["replicas"][0].take();
+        assert_eq!(
+            (&replica["name"], &replica["current"]),
+            (&json!(format!("s{new}")), &json!(false))
+        );
+        assert_eq!(cluster.leading("S"), old);
+    }
+    cluster.mute(&[]);
+    cluster.converge();
+    assert_eq!((cluster.peers("S"), cluster.content("S")), (vec![new], numbers(0..10)));
+}
+
+#[test]
+fn a_server_in_lame_duck_mode_gets_no_new_streams_and_leads_nothing() {
+    let mut cluster = with_messages(TestCluster::new(3), json!({}));
+    let leader = cluster.leading("");
+    cluster.drain(leader);
+    for n in 0..6 {
+        let name = format!("T{n}");
+        cluster.add_stream(json!({ "name": name, "num_replicas": 1 }));
+        assert_ne!(cluster.peers(&name), [leader]);
+    }
+    // With two observers, only the third server can be elected.
+    let next = cluster.leading("");
+    cluster.drain(next);
+    assert_eq!(["", "S", "S.c"].map(|asset| cluster.leading(asset)), [3 - leader - next; 3]);
+}

@@ -1,0 +1,689 @@
+//! Servers that are away or have lost files: what the API says meanwhile, and what they have when they return.
+
+use super::operator::{assert_has, assert_refused, durable, peers_in};
+use super::script::{SECOND, numbers};
+use super::test_cluster::{Profile, TestCluster};
+use crate::entries::stream::StreamOp;
+use crate::shard::{MetaCompaction, Settings};
+use jetstream::disk::{Disk, Durability};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+fn group_dir(cluster: &mut TestCluster, asset: &str) -> PathBuf {
+    Path::new("/js/$SYS/_js_")
+        .join(cluster.info(asset)["cluster"]["raft_group"].as_str().expect("a name"))
+}
+
+fn leads_nowhere(cluster: &TestCluster) -> bool {
+    (0..cluster.servers())
+        .filter(|server| cluster.runs(*server))
+        .all(|server| cluster.running(server).leader_counts().0 == 0)
+}
+
+#[test]
+fn groups_without_a_quorum_have_no_leader_and_the_api_says_so() {
+    let mut cluster = TestCluster::new(3);
+    let elections = cluster.subscribe(0, "$JS.EVENT.ADVISORY.*.LEADER_ELECTED.>");
+    cluster.add_stream(json!({ "num_replicas": 2 }));
+    cluster.add_consumer(json!({}));
+    let advised: Vec<Value> =
+        cluster.take_json(elections).iter().map(|advisory| advisory["leader"].clone()).collect();
+    assert_eq!(advised, ["S", "S.c"].map(|asset| format!("s{}", cluster.leader(asset))));
+
+    let (survivor, follower) = (cluster.leader("S"), cluster.follower("S"));
+    cluster.make_meta_leader(follower);
+    cluster.stop(follower);
+    cluster.seconds(25);
+    assert!(cluster.meta_leader().is_some() && leads_nowhere(&cluster));
+    assert_refused(&cluster.info("S.c"), 10008, "");
+
+    cluster.stop(3 - survivor - follower);
+    cluster.seconds(25);
+    assert_eq!(cluster.meta_leader(), None);
+    for (call, request) in [
+        ("INFO", Value::Null),
+        ("STREAM.CREATE.T", json!({ "name": "T" })),
+        ("STREAM.UPDATE.T", json!({ "name": "T" })),
+        ("STREAM.DELETE.S", Value::Null),
+        ("STREAM.PURGE.S", Value::Null),
+        ("STREAM.MSG.DELETE.S", json!({ "seq": 1 })),
+        ("STREAM.LIST", Value::Null),
+        ("CONSUMER.CREATE.S.d", json!({ "stream_name": "S", "config": { "name": "d" } })),
+        ("CONSUMER.DELETE.S.d", Value::Null),
+        ("CONSUMER.INFO.S.d", Value::Null),
+        ("CONSUMER.LIST.S", Value::Null),
+    ] {
+        assert_refused(&cluster.call(call, request), 10008, "temporarily unavailable");
+    }
+}
+
+#[test]
+fn infos_show_a_server_as_offline_while_it_is_away() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..5);
+    cluster.make_leader("S", 2);
+    cluster.take_down(2);
+    let replicas = |cluster: &mut TestCluster| {
+        let meta = json!(
+            cluster.meta_shard(cluster.meta_leader().expect("a leader")).meta_report(cluster.now)
+        );
+        [cluster.info("S")["cluster"]["replicas"].clone(), meta["replicas"].clone()]
+    };
+    for restarts in [false, true] {
+        if restarts {
+            [0, 1].into_iter().for_each(|server| cluster.stop(server));
+            [0, 1].into_iter().for_each(|server| cluster.start(server));
+            cluster.seconds(15);
+        }
+        cluster.fill(5..6);
+        for sorted in replicas(&mut cluster) {
+            assert_has!(sorted[0], { "current": true, "offline": null });
+            assert_has!(sorted[1], { "name": "s2", "current": false, "offline": true });
+        }
+    }
+    cluster.start(2);
+    cluster.seconds(10);
+    for sorted in replicas(&mut cluster) {
+        assert_has!(sorted[1], { "current": true, "offline": null });
+    }
+}
+
+#[test]
+fn assets_whose_servers_are_all_offline_are_listed_as_missing_and_can_only_be_deleted() {
+    let mut cluster = TestCluster::super_cluster(&[3, 2]);
+    cluster.add_stream(json!({}));
+    cluster
+        .add_stream(json!({ "name": "GONE", "num_replicas": 2, "placement": { "cluster": "C1" } }));
+    cluster.try_consumer("GONE", durable("c", json!({})));
+    [3, 4].into_iter().for_each(|server| cluster.take_down(server));
+    let before = cluster.now;
+    assert_has!(cluster.call("STREAM.LIST", Value::Null), { "missing": ["GONE"] });
+    assert_has!(cluster.call("CONSUMER.LIST.GONE", Value::Null), { "missing": ["c"] });
+    assert!(
+        cluster.now.saturating_since(before) < Duration::from_millis(100),
+        "nobody is waited for"
+    );
+    for (asset, code, delete) in
+        [("GONE.c", 10119, "CONSUMER.DELETE.GONE.c"), ("GONE", 10118, "STREAM.DELETE.GONE")]
+    {
+        assert_refused(&cluster.info(asset), code, "offline");
+        assert_refused(&cluster.try_update(asset, json!({ "num_replicas": 1 })), code, "offline");
+        cluster.call_ok(delete, Value::Null);
+    }
+    assert_refused(&cluster.info("GONE"), 10059, "");
+
+    [3, 4].into_iter().for_each(|server| cluster.start(server));
+    cluster.add_consumer(json!({ "num_replicas": 1 }));
+    let host = cluster.leader("S.c");
+    cluster.take_down(host);
+    assert_refused(&cluster.try_update("S.c", json!({ "num_replicas": 3 })), 10119, "offline");
+}
+
+#[test]
+fn every_server_shows_those_of_a_lost_cluster_as_offline() {
+    let mut cluster = TestCluster::super_cluster(&[3, 2]);
+    cluster.make_meta_leader(0);
+    [3, 4].into_iter().for_each(|server| cluster.kill(server, false));
+    cluster.seconds(160);
+    for server in 0..3 {
+        let replicas =
+            cluster.meta_shard(server).meta_report(cluster.now).expect("a report").replicas;
+        let offline =
+            replicas.into_iter().filter(|replica| replica.offline).map(|replica| replica.name);
+        assert_eq!(offline.collect::<Vec<_>>(), ["s3", "s4"]);
+    }
+}
+
+#[test]
+fn a_server_that_is_behind_with_the_assignments_does_not_deny_a_new_consumer() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } }));
+    cluster.make_meta_leader(2);
+    cluster.drop_messages("_meta_", Some(0));
+    cluster.add_consumer(json!({}));
+    assert_eq!(cluster.call_at_once(&[("CONSUMER.INFO.S.c".to_owned(), Value::Null)]), [0]);
+}
+
+#[test]
+fn a_single_replica_returns_with_its_latest_stream_and_consumer() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } }));
+    cluster.add_consumer(json!({}));
+    cluster.fill(100..110);
+    cluster.call_ok("STREAM.DELETE.S", Value::Null);
+    cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } }));
+    cluster.add_consumer(json!({ "ack_wait": 2 * SECOND }));
+    for (round, restarts_all) in [false, true].into_iter().enumerate() {
+        cluster.fill(round * 3..round * 3 + 3);
+        assert_eq!(cluster.consume("c", 10), numbers(round * 3..round * 3 + 3));
+        cluster.stop(1);
+        if restarts_all {
+            cluster.restart_all(false)
+        } else {
+            cluster.start(1)
+        }
+        cluster.seconds(8);
+        assert_has!(cluster.call("STREAM.LIST", Value::Null)["streams"][0], { "state": { "messages": round * 3 + 3 } });
+        assert_has!(cluster.info("S.c"), { "ack_floor": { "consumer_seq": round * 3 + 3 } });
+    }
+    cluster.call_ok("CONSUMER.DELETE.S.c", Value::Null);
+    cluster.restart_all(false);
+    assert_refused(&cluster.info("S.c"), 10014, "");
+}
+
+#[test]
+fn a_returning_server_ends_up_with_the_assets_that_exist_now() {
+    for (is_down, by_snapshot) in [(true, false), (true, true), (false, false), (false, true)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..5);
+        for name in ["c", "deleted"] {
+            cluster.add_consumer(durable(name, json!({})));
+        }
+        cluster.consume("c", 5);
+        for name in ["DELETED", "RECREATED"] {
+            cluster.add_stream(json!({ "name": name }));
+            cluster.send(name, "", "old");
+        }
+        if is_down {
+            cluster.kill(2, false)
+        } else {
+            cluster.cut_off(2, true)
+        }
+        cluster.seconds(12);
+
+        for call in [
+            "STREAM.DELETE.DELETED",
+            "STREAM.DELETE.RECREATED",
+            "CONSUMER.DELETE.S.c",
+            "CONSUMER.DELETE.S.deleted",
+        ] {
+            cluster.call_ok(call, Value::Null);
+        }
+        cluster.add_stream(json!({ "name": "PASSING" }));
+        cluster.try_consumer("PASSING", durable("c", json!({})));
+        cluster.call_ok("STREAM.DELETE.PASSING", Value::Null);
+        cluster.add_stream(json!({ "name": "RECREATED", "storage": "memory" }));
+        cluster.update("RECREATED", json!({ "subjects": ["updated"] }));
+        cluster.send("updated", "", "new");
+        cluster.add_consumer(json!({}));
+        cluster.consume("c", 1);
+        if by_snapshot {
+            cluster.discard_log(None);
+        }
+        if is_down {
+            cluster.start(2)
+        } else {
+            cluster.cut_off(2, false)
+        }
+
+        for restarts in [false, true] {
+            if restarts {
+                cluster.kill(2, false);
+                cluster.start(2);
+            }
+            cluster.seconds(12);
+            assert_eq!(cluster.settled("RECREATED"), [0, 1, 2]);
+            assert_eq!(cluster.content("RECREATED"), ["new"]);
+            cluster.assert_on_replicas(
+                "S.c",
+                json!({ "ack_floor": { "stream_seq": 1 }, "delivered": { "stream_seq": 1 } }),
+            );
+            assert_eq!(
+                ["DELETED", "PASSING", "S.deleted"].map(|asset| cluster.hosts(asset).len()),
+                [0; 3]
+            );
+            assert_eq!(cluster.health_problem(2), None);
+        }
+        cluster.make_leader("RECREATED", 2);
+        assert_has!(cluster.info("RECREATED")["config"], { "storage": "memory", "subjects": ["updated"] });
+    }
+}
+
+/// `meta_compact` and `meta_compact_size` once had no effect.
+#[test]
+fn the_meta_log_is_compacted_when_it_passes_a_configured_threshold() {
+    for thresholds in
+        [MetaCompaction { entries: 8, bytes: 0 }, MetaCompaction { entries: 0, bytes: 7_000 }]
+    {
+        let mut cluster = TestCluster::new(3);
+        cluster.seconds(5);
+        (0..3).for_each(|server| {
+            cluster.drive_all(server, |shard, _, _| shard.set_meta_compaction(thresholds))
+        });
+        let pending = |cluster: &TestCluster| {
+            json!(cluster.meta_shard(0).meta_report(cluster.now))["snapshot"]["pending_entries"]
+                .clone()
+        };
+        for (streams, entries) in [(0..3, 3), (3..12, 0)] {
+            streams.for_each(|n| {
+                cluster.add_stream(json!({ "name": format!("S{n}"), "num_replicas": 1 }))
+            });
+            cluster.seconds(70);
+            assert_eq!(pending(&cluster), entries, "{thresholds:?}");
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_catches_up_gets_deletions_and_message_ids() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..2);
+    cluster.update("S", json!({ "subjects": ["s.>", "t"] }));
+    cluster.make_leader("S", 2);
+    cluster.take_down(2);
+    cluster.fill(2..20);
+    cluster.send("s.a", "Nats-Msg-Id: once", "20");
+    let delete = |cluster: &mut TestCluster, sequence: u64| {
+        cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": sequence }))
+    };
+    for sequence in [1, 10, 11] {
+        delete(&mut cluster, sequence);
+    }
+    cluster.discard_log(Some("S"));
+    delete(&mut cluster, 20);
+    cluster.fill(21..25);
+    let state = cluster.info("S")["state"].clone();
+    cluster.start(2);
+    let expected = [numbers(1..9), numbers(11..19), numbers(20..25)].concat();
+    assert_eq!(cluster.content("S"), expected);
+    cluster.settled("S");
+    cluster.make_leader("S", 2);
+    assert_eq!(cluster.info("S")["state"], state);
+    assert_has!(cluster.send("s.a", "Nats-Msg-Id: once", "again"), { "seq": 21, "duplicate": true });
+    cluster.restart_all(false);
+    assert_eq!(cluster.content("S"), expected);
+}
+
+#[test]
+fn a_replica_is_unhealthy_while_it_catches_up_and_follows_a_purge_meanwhile() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.take_down(2);
+    cluster.fill(0..10);
+    cluster.discard_log(Some("S"));
+    cluster.drop_messages("$JSC.SYNC", None);
+    cluster.start(2);
+    cluster.seconds(5);
+    assert!(
+        cluster.health_problem(2).is_some_and(|problem| problem.contains("stream catching up"))
+    );
+    cluster.call_ok("STREAM.PURGE.S", Value::Null);
+    cluster.drop_nothing();
+    cluster.settled("S");
+    cluster.seconds(5);
+    assert_eq!(cluster.health_problem(2), None);
+    cluster.make_leader("S", 2);
+    assert_has!(cluster.info("S")["state"], { "messages": 0, "first_seq": 11 });
+}
+
+#[test]
+fn a_catch_up_sends_a_run_of_missing_sequences_as_one_entry() {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+    cluster.call_ok("STREAM.PURGE.S", json!({ "seq": 1_000_000 }));
+    cluster.restart_all(false);
+    cluster.send_all(&[("s.a", "", "0"), ("s.a", "", ""), ("s.a", "", "2")]);
+    let wiretap = cluster.subscribe_as_system(0, "$JSC.R.*");
+    cluster.update("S", json!({ "num_replicas": 3 }));
+    cluster.settled("S");
+    assert_eq!(cluster.content("S"), ["0", "", "2"]);
+    assert_has!(cluster.info("S")["state"], { "first_seq": 1_000_000 });
+    let sent = cluster.take(wiretap).len();
+    assert!(
+        (2 * 4..=2 * 5).contains(&sent),
+        "{sent}: for each, a gap at most, the messages and the end"
+    );
+
+    cluster.take_down(2);
+    cluster.fill(0..100);
+    cluster.discard_log(Some("S"));
+    cluster.call_ok("STREAM.PURGE.S", Value::Null);
+    cluster.fill(100..105);
+    cluster.start(2);
+    assert_eq!(cluster.content("S"), numbers(100..105));
+    assert_eq!(cluster.take(wiretap).len(), 2, "the gap and the end");
+}
+
+/// Asks the leader of `S` for messages as a replica would; returns the subscription for them.
+fn request_catch_up(cluster: &mut TestCluster, request: Value) -> usize {
+    let inbox = format!("wiretap.{}", cluster.now.nanos());
+    let (client, sync) = (cluster.subscribe_as_system(0, &inbox), cluster.assignment("S").sync);
+    cluster.publish_as_system(0, &sync, &inbox, request.to_string().as_bytes());
+    cluster.seconds(1);
+    client
+}
+
+#[test]
+fn a_leader_serves_a_catch_up_only_from_what_it_has_applied() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.send("s.b", "", "first");
+    cluster.fill(2..100);
+    cluster.send("s.b", "", "last");
+    cluster.call_ok("STREAM.PURGE.S", json!({ "filter": "s.a" }));
+    let request = |sequence: u64, applied: u64| json!({ "peer": "peer", "first_seq": sequence, "last_seq": sequence, "delete_ranges": true, "min_applied": applied });
+    for is_last_deleted in [false, true] {
+        if is_last_deleted {
+            cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 100 }));
+        }
+        let client = request_catch_up(&mut cluster, request(5, 0));
+        let [gap, end] = &cluster.take(client)[..] else { panic!("not two entries") };
+        assert!(matches!(StreamOp::decode(&gap.payload), Ok(StreamOp::Gap { first: 5, count: 1 })));
+        assert!(end.payload.is_empty());
+    }
+    for (applied, entries) in [(1, 2), (1_000, 0)] {
+        let client = request_catch_up(&mut cluster, request(1, applied));
+        assert_eq!(cluster.take(client).len(), entries);
+    }
+}
+
+/// `max_outstanding_catchup` once had no effect.
+#[test]
+fn a_catch_up_keeps_to_its_window_and_ends_when_the_replica_reports_an_error() {
+    let mut cluster =
+        TestCluster::with(3, Settings { max_catch_up_bytes: 1_024, ..Settings::default() }, 0);
+    cluster.add_stream(json!({}));
+    cluster.take_down(2);
+    let body = "x".repeat(2_048);
+    cluster.send_all(&[("s.a", "", body.as_str()); 20]);
+    let client =
+        request_catch_up(&mut cluster, json!({ "peer": "peer", "first_seq": 1, "last_seq": 20 }));
+    for acknowledgement in ["", "an error"] {
+        let [message] = &cluster.take(client)[..] else { panic!("not one message under way") };
+        cluster.publish_as_system(
+            0,
+            &super::script::text(&message.reply),
+            "",
+            acknowledgement.as_bytes(),
+        );
+        cluster.seconds(1);
+    }
+    assert!(cluster.take(client).is_empty());
+    assert!(!cluster.server_subscriptions().iter().any(|subject| subject.starts_with("$JSC.ACK.")));
+
+    cluster.discard_log(Some("S"));
+    cluster.start(2);
+    assert_eq!(cluster.content("S").len(), 20);
+    assert!(cluster.log().contains("Catchup for stream 'A > S' complete"));
+}
+
+#[test]
+fn a_replica_refuses_a_catch_up_entry_that_is_out_of_order() {
+    use jetstream::stream::ReplicatedMessage;
+    for storage in ["file", "memory"] {
+        let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
+        cluster.take_down(2);
+        cluster.fill(0..1);
+        cluster.discard_log(Some("S"));
+        let (leader, sync) = (cluster.leader("S"), cluster.assignment("S").sync);
+        cluster.drop_messages(&sync, Some(leader));
+        let requests = cluster.subscribe_as_system(2, &sync);
+        cluster.start(2);
+        cluster.seconds(5);
+        let inbox = super::script::text(&cluster.take(requests).pop().expect("a request").reply);
+        let skip =
+            StreamOp::Message(ReplicatedMessage { after: 10, ..ReplicatedMessage::default() })
+                .encode()
+                .expect("an entry");
+        let errors = cluster.subscribe_as_system(2, "errors");
+        cluster.publish_as_system(2, &inbox, "errors", &skip);
+        cluster.seconds(1);
+        assert!(!cluster.take(errors).pop().expect("an answer").payload.is_empty());
+        cluster.drop_nothing();
+        assert_has!(cluster.send("s.a", "", "1"), { "seq": 2 });
+        assert_eq!(cluster.content("S"), numbers(0..2));
+    }
+}
+
+#[test]
+fn a_replica_whose_messages_expired_while_it_was_away_keeps_the_sequence() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_age": 3 * SECOND }));
+    cluster.fill(0..10);
+    for _ in 0..2 {
+        cluster.take_down(2);
+        cluster.start(2);
+        cluster.settled("S");
+        cluster.compact_logs();
+    }
+    cluster.make_leader("S", 2);
+    assert_has!(cluster.info("S")["state"], { "messages": 0, "first_seq": 11, "last_seq": 10 });
+}
+
+#[test]
+fn a_replica_that_missed_messages_does_not_lead_without_them() {
+    for is_wiped in [false, true] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..1);
+        cluster.make_leader("S", 0);
+        cluster.take_down(1);
+        cluster.fill(1..3);
+        [2, 0].into_iter().for_each(|server| cluster.stop(server));
+        if is_wiped {
+            cluster.wipe(2);
+        }
+        [1, 2].into_iter().for_each(|server| cluster.start(server));
+        cluster.seconds(30);
+        assert_eq!(
+            leads_nowhere(&cluster),
+            is_wiped,
+            "an emptied server cannot vouch for what it had"
+        );
+        if is_wiped {
+            cluster.start(0);
+        }
+        cluster.fill(3..5);
+        if !is_wiped {
+            cluster.start(0);
+        }
+        assert_eq!(cluster.content("S"), numbers(0..5));
+    }
+}
+
+#[test]
+fn five_servers_keep_a_message_while_one_disk_has_it() {
+    let mut cluster = TestCluster::new(5);
+    cluster.add_stream(json!({ "num_replicas": 5 }));
+    cluster.fill(0..1);
+    for server in 0..5 {
+        cluster.stop(server);
+        cluster.wipe(server);
+        cluster.start(server);
+        cluster.wait_until("its health", |cluster| cluster.health_problem(server).is_none());
+        assert_has!(cluster.jsz(server)["stream_detail"][0], { "state": { "messages": 1 } });
+    }
+    cluster.restart_all(false);
+    (0..5).for_each(|server| cluster.stop(server));
+    for server in 0..4 {
+        cluster.wipe(server);
+        cluster.start(server);
+    }
+    cluster.seconds(30);
+    assert!(cluster.meta_leader().is_none() && leads_nowhere(&cluster));
+    cluster.start(4);
+    cluster.settled("S");
+    assert_eq!(cluster.content("S"), ["0"]);
+}
+
+/// The group once stayed without a leader: the new replicas had the longer logs, and did not campaign while they
+/// waited for a catch-up.
+#[test]
+fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {
+    for loses_logs in [true, false] {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s0"] } }));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..2);
+        cluster.consume("c", 1);
+        cluster.update("S", json!({ "num_replicas": 3, "placement": null }));
+        cluster.settled("S");
+        cluster.settled("S.c");
+        let logs = ["S", "S.c"].map(|asset| group_dir(&mut cluster, asset));
+        (0..3).for_each(|server| cluster.stop(server));
+        for server in [1, 2] {
+            cluster.disk(server).remove_dir_all(Path::new("/js/A/streams/S")).expect("removed");
+            for log in logs.iter().filter(|_| loses_logs) {
+                cluster.disk(server).remove_dir_all(log).expect("removed");
+            }
+            cluster.start(server);
+        }
+        cluster.seconds(20);
+        assert!(
+            cluster
+                .send_all(&[("s.a", "", "too early")])
+                .iter()
+                .all(|ack| ack["error"].is_object())
+        );
+        cluster.start(0);
+        cluster.settled("S");
+        assert_eq!(cluster.content("S"), numbers(0..2), "{}", cluster.log());
+        cluster.assert_on_replicas("S.c", json!({ "ack_floor": { "stream_seq": 1 } }));
+    }
+}
+
+#[test]
+fn replicas_that_have_both_lost_their_logs_go_on_from_their_messages() {
+    let mut cluster = TestCluster::new(2);
+    cluster.add_stream(json!({ "num_replicas": 2 }));
+    cluster.fill(0..10);
+    let log = group_dir(&mut cluster, "S");
+    [0, 1].into_iter().for_each(|server| cluster.stop(server));
+    for (server, dir) in [(0, log.join("snapshots")), (0, log.join("msgs")), (1, log)] {
+        cluster.disk(server).remove_dir_all(&dir).expect("removed");
+    }
+    cluster.restart_all(false);
+    cluster.fill(10..11);
+    assert_eq!(cluster.content("S"), numbers(0..11));
+}
+
+#[test]
+fn a_shutdown_leaves_one_snapshot_and_nothing_to_replay() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..1);
+    cluster.seconds(2);
+    let snapshots = group_dir(&mut cluster, "S").join("snapshots");
+    for server in 0..3 {
+        let groups = cluster
+            .running(server)
+            .group_reports(|asset, _| asset.stream == "S", cluster.now)
+            .expect("reports");
+        cluster.stop(server);
+        let files = cluster.disk(server).list(&snapshots).expect("a directory");
+        let index =
+            |name: &str| name.rsplit('.').next().and_then(|index| index.parse::<u64>().ok());
+        assert!(
+            matches!(&files[..], [only] if index(&only.name) >= Some(groups[0].applied)),
+            "{files:?}"
+        );
+    }
+}
+
+#[test]
+fn a_server_that_starts_alone_answers_no_direct_get() {
+    let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
+    cluster.fill(0..1);
+    let answering = |cluster: &TestCluster| {
+        cluster.server_subscriptions().iter().filter(|s| s.contains("DIRECT.GET.S")).count()
+    };
+    assert_eq!(answering(&cluster), 3 * 2);
+    (0..3).for_each(|server| cluster.stop(server));
+    cluster.start(0);
+    cluster.seconds(20);
+    assert_eq!(answering(&cluster), 0);
+    cluster.restart_all(false);
+    assert_eq!(answering(&cluster), 3 * 2);
+}
+
+#[test]
+fn an_encrypted_replica_is_refilled_when_the_keys_of_its_log_are_damaged() {
+    use jetstream::shard::Keys;
+    use jetstream::store::file::encryption::Cipher;
+    let configure = |settings: &mut jetstream::shard::Settings| {
+        settings.keys =
+            Some(Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher: Cipher::Aes });
+    };
+    for length in [0, 70] {
+        let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
+        cluster.add_stream(json!({}));
+        cluster.fill(0..5);
+        cluster.compact_logs();
+        cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 1 }));
+        cluster.compact_logs();
+        cluster.fill(5..10);
+        let blocks = group_dir(&mut cluster, "S").join("msgs");
+        cluster.kill(2, false);
+        let files = cluster.disk(2).list(&blocks).expect("a directory");
+        let keys: Vec<_> = files.iter().filter(|file| file.name.ends_with(".key")).collect();
+        assert!(!keys.is_empty());
+        for path in keys.iter().map(|key| blocks.join(&key.name)) {
+            let key = cluster.disk(2).read(&path).expect("a key");
+            cluster
+                .disk(2)
+                .write_atomic(&path, &key[..length.min(key.len() - 1)], Durability::Synced)
+                .expect("written");
+        }
+        cluster.fill(10..15);
+        cluster.start(2);
+        assert_eq!(cluster.content("S"), numbers(1..15));
+        cluster.wait_until("its health", |cluster| cluster.health_problem(2).is_none());
+        assert_eq!(peers_in(&cluster.info("S")), [0, 1, 2]);
+    }
+}
+
+#[test]
+fn messages_whose_log_a_snapshot_has_replaced_survive_a_power_loss() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..3);
+    cluster.discard_log(Some("S"));
+    cluster.restart_all(true);
+    assert_eq!(cluster.content("S"), numbers(0..3));
+}
+
+#[test]
+fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_afterwards() {
+    for delay in [0, 5] {
+        let mut servers = TestCluster::with_stream(json!({}));
+        servers.fill(0..1);
+        let observe = |servers: &mut TestCluster, delay| {
+            for n in 0..3 {
+                servers.inside(n, "S", |cluster, cx| cluster.observe_account("A", delay, cx));
+            }
+        };
+        let leads = |servers: &TestCluster| {
+            let mut members = (0..3).map(|n| servers.running(n));
+            members.any(|member| member.hosted("A", "S").is_some_and(|id| member.leads_stream(id)))
+        };
+        observe(&mut servers, Some(Duration::from_secs(delay)));
+        if delay > 0 {
+            servers.seconds(delay - 1);
+            assert!(leads(&servers));
+        }
+        servers.seconds(20);
+        assert!(!leads(&servers));
+        // The meta group keeps its leader.
+        servers.api(servers.any(), "STREAM.NAMES", "");
+        observe(&mut servers, None);
+        servers.settled("S");
+        servers.seconds(delay + 1);
+        servers.fill(1..2);
+        assert_eq!(servers.content("S"), numbers(0..2));
+    }
+}
+
+#[test]
+fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
+    let mut servers = TestCluster::with_stream(json!({ "num_replicas": 2 }));
+    servers.add_consumer(json!({}));
+    let cut = servers.leader("S.c");
+    servers.inside(cut, "S", |cluster, cx| {
+        cluster.observe_account("A", Some(Duration::from_secs(5)), cx)
+    });
+    servers.seconds(4);
+    assert_eq!(servers.leader("S.c"), cut);
+    for _ in 0..3 {
+        servers.seconds(2);
+        servers.settled("S.c");
+        assert_ne!(servers.leader("S.c"), cut);
+        servers.step_down("S.c");
+    }
+    servers.inside(cut, "S", |cluster, cx| cluster.observe_account("A", None, cx));
+    servers.settled("S.c");
+    servers.make_leader("S.c", cut);
+}

@@ -1,0 +1,162 @@
+//! Rare faults of a whole cluster: a majority without room, a long absence, a route between two clusters.
+
+use super::script::{SECOND, error_code, numbers};
+use super::test_cluster::TestCluster;
+use crate::shard::Settings;
+use serde_json::json;
+use std::time::Duration;
+
+#[test]
+fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
+    for spared in 0..2 {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..10);
+        let spared = (cluster.leading("S") + spared) % 3;
+        let full = [(spared + 1) % 3, (spared + 2) % 3];
+        full.iter().for_each(|server| cluster.disk(*server).fill_up());
+        let (mut acknowledged, mut last_round) = (numbers(0..10), 0);
+        for round in 1..=40 {
+            let body = format!("{round}{}", "x".repeat(50_000));
+            if cluster.send_all(&[("s.a", "", &body)]).iter().any(|ack| error_code(ack) == 0) {
+                acknowledged.push(body);
+                last_round = round;
+            }
+        }
+        assert!(last_round < 30, "the room that files had reserved is used up");
+        // Only the full disks can have what was acknowledged.
+        cluster.wipe(spared);
+        full.iter().for_each(|server| cluster.disk(*server).set_capacity(None));
+        cluster.start(spared);
+        cluster.converge();
+        cluster.fill(10..11);
+        let content = cluster.content("S");
+        assert!(acknowledged.iter().all(|body| content.contains(body)), "{}", cluster.log());
+        assert_eq!(cluster.consume("c", 10), numbers(0..10));
+    }
+}
+
+#[test]
+fn a_member_that_returns_after_a_week_takes_over_what_has_happened() {
+    const DAY: i64 = 24 * 3_600;
+    let mut cluster = TestCluster::with_stream(json!({ "max_age": (2 * DAY + 3_600) * SECOND }));
+    cluster.add_consumer(json!({}));
+    cluster.add_stream(json!({ "name": "GONE" }));
+    cluster.add_stream(json!({ "name": "AGAIN" }));
+    cluster.send("AGAIN", "", "old");
+    cluster.fill(0..5);
+    let away = cluster.leading("S");
+    cluster.kill(away, true);
+    cluster.seconds(10);
+    cluster.call_ok("STREAM.DELETE.GONE", json!(null));
+    cluster.call_ok("STREAM.DELETE.AGAIN", json!(null));
+    cluster.add_stream(json!({ "name": "AGAIN" }));
+    cluster.send("AGAIN", "", "new");
+    assert_eq!(cluster.consume("c", 5), numbers(0..5));
+    for day in 5..12 {
+        cluster.now = cluster.now.saturating_add(Duration::from_secs(DAY.unsigned_abs()));
+        cluster.converge();
+        cluster.fill(day..day + 1);
+        assert_eq!(cluster.consume("c", 5), numbers(day..day + 1));
+    }
+    cluster.discard_log(Some("S"));
+    cluster.discard_log(None);
+    cluster.start(away);
+    cluster.converge();
+    assert_eq!(
+        (cluster.content("S"), cluster.content("AGAIN")),
+        (numbers(9..12), vec!["new".to_owned()])
+    );
+    assert_eq!((cluster.hosts("GONE"), cluster.meta_size()), (vec![], 3));
+    ["", "S", "S.c"].into_iter().for_each(|asset| cluster.hand_over(asset, away));
+    cluster.fill(12..13);
+    assert_eq!(cluster.consume("c", 20), numbers(12..13));
+}
+
+/// The two meta groups once became one without a word in the log, with different assignments on its members, and had
+/// no quorum when the route was removed.
+#[test]
+fn two_clusters_of_one_name_stay_apart_when_a_route_joins_them() {
+    for (elections, compacts) in [(0, false), (1, false), (3, true)] {
+        let mut cluster = TestCluster::with(
+            3,
+            Settings { expected_servers: 3, ..Settings::default() },
+            elections,
+        );
+        let border = || (0..3).flat_map(|left| (3..6).map(move |right| (left, right)));
+        cluster.transit().cuts.extend(border());
+        (3..6).for_each(|server| assert_eq!(cluster.add_server(), server));
+        cluster.seconds(15);
+        let sides = [(0, "LEFT"), (3, "RIGHT")];
+        for (server, name) in sides {
+            cluster.api(
+                server,
+                &format!("STREAM.CREATE.{name}"),
+                &json!({ "name": name, "num_replicas": 3 }).to_string(),
+            );
+            assert_eq!(cluster.ask(server, name, "before").expect("an answer")["seq"], 1);
+        }
+        (0..elections).for_each(|_| drop(cluster.administer("META.LEADER.STEPDOWN", "")));
+        if compacts {
+            cluster.discard_log(None);
+        }
+        cluster.transit().cuts.clear();
+        cluster.seconds(15);
+        assert!(
+            cluster.log().contains("remove the routes between the two clusters"),
+            "{}",
+            cluster.log()
+        );
+        for server in 0..6 {
+            cluster.stop(server);
+            cluster.seconds(2);
+            cluster.start(server);
+            cluster.converge();
+        }
+        cluster.transit().cuts.extend(border());
+        cluster.converge();
+        for (server, name) in sides {
+            assert_eq!(
+                cluster.api(server, "STREAM.NAMES", "")["streams"],
+                json!([name]),
+                "{}",
+                cluster.log()
+            );
+            assert_eq!(cluster.ask(server, name, "after").expect("an answer")["seq"], 2);
+            assert_eq!(cluster.content(name), ["before", "after"]);
+        }
+        assert!((0..6).all(|server| cluster.cluster_of(server).meta_members().len() == 3));
+    }
+}
+
+#[test]
+fn a_member_follows_a_leader_that_has_joined_in_its_absence() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    let away = (cluster.leading("") + 1) % 3;
+    cluster.stop(away);
+    let new = cluster.add_server();
+    cluster.wait_until("four members", |cluster| {
+        cluster.meta_leader().is_some() && cluster.meta_size() == 4
+    });
+    cluster.converge();
+    cluster.hand_over("", new);
+    cluster.start(away);
+    cluster.converge();
+    assert_eq!(cluster.cluster_of(away).meta_members().len(), 4);
+}
+
+/// The meta log's directory could not be created, and that counted as a lasting error (seed 5360).
+#[test]
+fn a_server_that_starts_on_an_empty_full_disk_joins_when_there_is_room() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..3);
+    let server = cluster.follower("S");
+    cluster.wipe(server);
+    cluster.start(server);
+    cluster.disk(server).fill_up();
+    cluster.seconds(2);
+    cluster.disk(server).set_capacity(None);
+    cluster.converge();
+    assert_eq!(cluster.health_problem(server), None, "{}", cluster.log());
+    assert_eq!((cluster.hosts("S").len(), cluster.content("S").len()), (3, 3));
+}

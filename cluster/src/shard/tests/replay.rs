@@ -1,0 +1,136 @@
+//! Nothing reads a replica before its replay has ended, and replay gives the same state.
+
+use super::script::{SECOND, merged, numbers, text};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+fn update(cluster: &mut TestCluster, fields: Value) -> Value {
+    let config = merged(json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3 }), fields);
+    cluster.api(cluster.any(), "STREAM.UPDATE.S", &config.to_string())
+}
+
+/// Publishes 10 messages under `before` and 5 under `after`, with each kind of crash.
+fn check_update(before: &Value, after: &Value, expected: &[String]) {
+    for crash in ["one", "all", "power", "one misses the update"] {
+        let mut cluster = TestCluster::with_stream(before.clone());
+        let follower = (cluster.leader_of("S") + 1) % 3;
+        if crash == "one misses the update" {
+            cluster.kill(follower, false);
+            cluster.seconds(12);
+        }
+        cluster.fill(0..10);
+        cluster.seconds(3);
+        update(&mut cluster, after.clone());
+        cluster.fill(10..15);
+        if crash.starts_with("one") {
+            cluster.kill(follower, false);
+            cluster.start(follower);
+        } else {
+            cluster.restart_all(crash == "power");
+        }
+        assert_eq!(cluster.content("S"), expected, "{after}, {crash}");
+    }
+}
+
+#[test]
+fn raised_limits_bring_no_message_back() {
+    for limit in ["max_msgs", "max_msgs_per_subject"] {
+        check_update(&json!({ limit: 3 }), &json!({ limit: 100 }), &numbers(7..15));
+    }
+}
+
+#[test]
+fn a_raised_age_brings_no_message_back() {
+    let age = |seconds: i64| json!({ "max_age": seconds * SECOND });
+    check_update(&age(2), &age(3_600), &numbers(10..15));
+}
+
+#[test]
+fn a_replica_that_was_down_while_the_age_was_raised_keeps_its_messages() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_age": 30 * SECOND }));
+    cluster.fill(0..10);
+    cluster.stop(2);
+    cluster.seconds(12);
+    update(&mut cluster, json!({}));
+    cluster.seconds(30);
+    cluster.start(2);
+    assert_eq!(cluster.content("S"), numbers(0..10));
+}
+
+#[test]
+fn a_changed_transform_leaves_earlier_subjects_alone() {
+    let to = |dest: &str| json!({ "max_msgs_per_subject": 5, "subject_transform": { "src": "s.>", "dest": dest } });
+    check_update(&to("old.>"), &to("new.>"), &numbers(5..15));
+}
+
+#[test]
+fn a_random_transform_gives_all_replicas_the_same_subject() {
+    let transform = json!({ "src": "s.*", "dest": "t.{{random(100)}}" });
+    let mut cluster = TestCluster::with_stream(json!({ "subject_transform": transform }));
+    cluster.fill(0..10);
+    assert_eq!(cluster.content("S"), numbers(0..10));
+}
+
+#[test]
+fn a_rollup_is_replayed_after_rollups_were_forbidden() {
+    let mut cluster = TestCluster::with_stream(json!({ "allow_rollup_hdrs": true }));
+    cluster.fill(0..3);
+    cluster.send("s.a", "Nats-Rollup: sub", "sum");
+    update(&mut cluster, json!({}));
+    cluster.restart_all(false);
+    assert_eq!(cluster.content("S"), ["sum"]);
+}
+
+#[test]
+fn a_raised_limit_brings_no_message_back_to_an_unreplicated_stream() {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1, "max_msgs": 3 }));
+    cluster.fill(0..10);
+    update(&mut cluster, json!({ "num_replicas": 1 }));
+    cluster.restart_all(false);
+    assert_eq!(cluster.content("S"), numbers(7..10));
+}
+
+#[test]
+fn the_reply_to_an_update_shows_the_lowered_limit_enforced() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..10);
+    assert_eq!(update(&mut cluster, json!({ "max_msgs": 2 }))["state"]["messages"], 2);
+    assert_eq!(cluster.content("S"), numbers(8..10));
+}
+
+#[test]
+fn a_watcher_gets_no_replaced_value_after_a_restart() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 2 }));
+    (0..5).for_each(|n| cluster.fill(n..n + 1));
+    let inbox = cluster.subscribe(0, "watch");
+    cluster.add_consumer(json!({
+        "deliver_subject": "watch", "deliver_policy": "last_per_subject", "filter_subject": "s.>",
+        "ack_policy": "none", "num_replicas": 1, "mem_storage": true,
+    }));
+    cluster.restart_all(true);
+    let values: Vec<String> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+    assert_eq!(values, ["4", "4"]);
+}
+
+#[test]
+fn order_per_key_holds_while_the_stream_is_replayed() {
+    for replicas in [1, 3] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({
+            "num_replicas": replicas, "ack_wait": 600 * SECOND,
+            "metadata": { "max_ack_pending_per_subject": "1" },
+        }));
+        cluster.fill(0..10);
+        let first = cluster.fetch("c", 10);
+        cluster.run_for(Duration::from_millis(500));
+        // The consumer elects its leader first.
+        cluster.mute(&["$NRG.V.S-"]);
+        cluster.restart_all(true);
+        cluster.mute(&[]);
+        cluster.seconds(20);
+        assert_eq!(cluster.fetch("c", 10).len(), 0, "R{replicas}");
+        cluster.ask(0, &text(&first[0].reply), "+ACK").expect("a confirmation");
+        assert_eq!(cluster.consume("c", 10), ["1"]);
+    }
+}

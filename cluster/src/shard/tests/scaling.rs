@@ -1,0 +1,474 @@
+//! Changes of the number of replicas, of streams and of consumers.
+
+use super::inspection::figures;
+use super::script::{SECOND, error_code, numbers, text};
+use super::test_cluster::{Profile, TestCluster};
+use crate::shard::Settings;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+fn replicas(count: usize) -> Value {
+    json!({ "num_replicas": count })
+}
+
+/// Servers with the stream and its consumer, which has acknowledged four of ten messages.
+fn half_consumed(mut cluster: TestCluster, stream: Value, consumer: Value) -> TestCluster {
+    cluster.add_stream(stream);
+    cluster.add_consumer(consumer);
+    cluster.fill(0..10);
+    assert_eq!(cluster.consume("c", 4), numbers(0..4));
+    cluster
+}
+
+#[test]
+fn a_group_gets_a_new_name_only_when_it_scales_to_or_from_one_replica() {
+    for (asset, kind) in [("S", 'S'), ("S.c", 'C')] {
+        let stream = replicas(if asset == "S" { 1 } else { 5 });
+        let mut cluster = half_consumed(TestCluster::new(5), stream, replicas(1));
+        for (count, named) in [(1, 1), (3, 3), (1, 1), (5, 5), (3, 5)] {
+            if asset == "S" {
+                cluster.edit("S", replicas(count))
+            } else {
+                cluster.add_durable("c", replicas(count))
+            }
+            cluster.converge();
+            let (group, info) = (cluster.assigned(asset).name, cluster.info_of(asset));
+            assert!(group.starts_with(&format!("{kind}-R{named}F-")), "{group} for {count}");
+            assert_eq!(info["config"]["num_replicas"], count);
+            assert_eq!(info["cluster"]["replicas"].as_array().map_or(0, Vec::len), count - 1);
+            let logs = (0..5).flat_map(|server| cluster.stored_logs(server));
+            assert_eq!(
+                logs.filter(|log| log.starts_with(kind)).count(),
+                if count > 1 { count } else { 0 }
+            );
+            assert_eq!(
+                (cluster.content("S"), cluster.progress("S.c")),
+                (numbers(0..10), vec![4, 4, 0])
+            );
+        }
+    }
+}
+
+#[test]
+fn a_server_that_has_missed_a_scale_down_drops_its_replica_or_joins_the_new_group() {
+    for (asset, ends_with, is_killed, by_snapshot) in [
+        ("S", 1, true, false),
+        ("S", 3, true, false),
+        ("S", 3, true, true),
+        ("S", 3, false, false),
+        ("S.c", 3, true, true),
+        ("S.c", 3, false, false),
+    ] {
+        let mut cluster = half_consumed(TestCluster::new(3), json!({}), json!({}));
+        let (away, old) = (cluster.followers(asset)[0], cluster.assigned(asset).name);
+        if is_killed {
+            cluster.stop(away)
+        } else {
+            cluster.cut_off(away, true)
+        }
+        cluster.seconds(15);
+        for (count, messages) in [(1, 10..12), (ends_with, 12..14)] {
+            if asset == "S" {
+                cluster.edit("S", replicas(count))
+            } else {
+                cluster.add_durable("c", replicas(count))
+            }
+            cluster.converge();
+            cluster.fill(messages);
+            assert_eq!(cluster.consume("c", 1).len(), 1);
+        }
+        if by_snapshot {
+            cluster.outdate_log("");
+        }
+        if is_killed {
+            cluster.start(away)
+        } else {
+            cluster.cut_off(away, false)
+        }
+        cluster.converge();
+        assert_eq!(cluster.content("S"), numbers(0..14));
+        assert!(!cluster.stored_logs(away).contains(&old), "{asset} {ends_with} {is_killed}");
+        if ends_with == 3 {
+            cluster.hand_over("S.c", away);
+        }
+        assert_eq!(cluster.consume("c", 20), numbers(6..14));
+    }
+}
+
+#[test]
+fn consumers_follow_their_stream_with_their_state() {
+    let mut cluster = half_consumed(TestCluster::new(5), replicas(5), replicas(1));
+    cluster.add_durable("all", json!({}));
+    cluster.add_durable("three", json!({ "num_replicas": 3, "filter_subject": "s.b" }));
+    cluster.add_consumer(json!({ "name": "ephemeral", "inactive_threshold": 3_600 * SECOND }));
+    // The server of the consumer with one replica does not stay.
+    let host = cluster.leading("S.c");
+    cluster.hand_over("S", (host + 1) % 5);
+    // The filter of `three` matches none of the new subjects.
+    for (count, expected) in [
+        (5, [(1, 1), (0, 5), (3, 3), (0, 1)]),
+        (3, [(1, 1), (0, 3), (3, 3), (0, 1)]),
+        (1, [(1, 1), (0, 1), (1, 1), (0, 1)]),
+        (3, [(1, 1), (0, 3), (1, 1), (0, 1)]),
+    ] {
+        cluster.edit("S", json!({ "num_replicas": count, "subjects": ["s.a"] }));
+        let seen = ["S.c", "S.all", "S.three", "S.ephemeral"].map(|name| {
+            let info = cluster.info_of(name);
+            let others = info["cluster"]["replicas"].as_array().map_or(0, Vec::len);
+            (figures(&info, "config/num_replicas")[0], others + 1)
+        });
+        assert_eq!(seen, expected, "with {count} replicas");
+        assert_eq!(cluster.progress("S.c"), [4, 4, 0]);
+        let meta = cluster.leading("");
+        let assigned = cluster.meta_of(meta).meta.assignments().consumer("A", "S", "c");
+        assert_eq!(assigned.expect("it exists").state, None, "the meta group carries no state");
+    }
+    assert_ne!(cluster.leading("S.c"), host);
+}
+
+#[test]
+fn the_consumers_of_a_work_queue_scale_up_with_it() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "num_replicas": 1, "retention": "workqueue" }));
+    let inbox = cluster.subscribe(0, "deliver");
+    cluster.add_consumer(json!({ "name": "ephemeral", "deliver_subject": "deliver" }));
+    cluster.edit("S", replicas(3));
+    assert_eq!(cluster.peers("S.ephemeral"), [0, 1, 2]);
+    cluster.fill(0..1);
+    let message = cluster.take(inbox).pop().expect("a message");
+    cluster.ask(0, &text(&message.reply), "+ACK").expect("a confirmation");
+    assert_eq!(cluster.extent("S"), [0, 2, 1]);
+}
+
+#[test]
+fn a_scale_down_keeps_the_leader_and_the_peers_that_are_online() {
+    for (asset, down) in [("S", 2), ("S", 3), ("S.c", 2)] {
+        let mut cluster = half_consumed(TestCluster::new(7), replicas(5), json!({}));
+        let (leader, followers) = (cluster.leading(asset), cluster.followers(asset));
+        cluster.hand_over("", leader);
+        followers[..down].iter().for_each(|server| cluster.kill(*server, false));
+        cluster.seconds(12);
+        if asset == "S" {
+            cluster.begin_edit(replicas(3))
+        } else {
+            cluster.add_durable("c", replicas(3))
+        }
+        cluster.seconds(5);
+        if down == 3 {
+            // Two of five are no quorum to remove the others.
+            assert_eq!(cluster.peers("S").len(), 5);
+            cluster.start(followers[2]);
+        }
+        cluster.converge();
+        let (peers, mut online) = (cluster.peers(asset), followers[down..].iter().chain([&leader]));
+        assert!(
+            peers.len() == 3 && online.all(|server| peers.contains(server)),
+            "{asset} {down}: {peers:?}"
+        );
+        assert_eq!(cluster.consume("c", 10), numbers(4..10));
+    }
+}
+
+#[test]
+fn a_scale_down_without_a_quorum_ends_when_the_quorum_is_back() {
+    let mut cluster = half_consumed(TestCluster::new(5), replicas(2), json!({}));
+    let leader = cluster.leading("S");
+    cluster.cut_off(leader, true);
+    cluster.seconds(20);
+    cluster.begin_edit(replicas(1));
+    cluster.seconds(10);
+    cluster.cut_off(leader, false);
+    cluster.converge();
+    assert_eq!((cluster.peers("S").len(), cluster.content("S")), (1, numbers(0..10)));
+}
+
+#[test]
+fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
+    for (removes_servers, was_being_removed) in [(false, false), (true, false), (false, true)] {
+        let mut cluster = half_consumed(TestCluster::new(5), json!({}), json!({}));
+        let (leader, followers) = (cluster.leading("S"), cluster.followers("S"));
+        let (survivor, dead) = (followers[0], [followers[1], leader]);
+        cluster.hand_over("", survivor);
+        cluster.kill(dead[0], false);
+        if was_being_removed {
+            // The survivor has the entry that removes it, which can never be committed.
+            let peer = cluster.cluster_of(survivor).own;
+            cluster.with_leader("S", |raft, time, effects| {
+                raft.remove_peer(peer, time, effects).expect("it leads");
+            });
+        }
+        cluster.kill(dead[1], false);
+        cluster.seconds(15);
+        cluster.begin_edit(replicas(1));
+        cluster.seconds(2);
+        for server in dead {
+            if removes_servers {
+                let responses =
+                    cluster.administer("SERVER.REMOVE", &format!(r#"{{"peer":"s{server}"}}"#));
+                assert_eq!(responses[0]["success"], true);
+            } else {
+                assert_eq!(cluster.remove_peer(server), 0);
+            }
+        }
+        cluster.converge();
+        assert_eq!((cluster.peers("S"), cluster.peers("S.c")), (vec![survivor], vec![survivor]));
+        assert_eq!(
+            cluster.meta_of(survivor).meta_members().len(),
+            if removes_servers { 3 } else { 5 }
+        );
+        cluster.fill(10..11);
+        assert_eq!(cluster.consume("c", 10), numbers(4..11));
+    }
+}
+
+/// Scales a stream under load, and cuts the power of its leader or of all servers after so many steps. Whether the
+/// change was still under way then.
+fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool) -> bool {
+    let cluster = TestCluster::with(3, Settings::default(), steps << 8);
+    let mut cluster = half_consumed(cluster, replicas(from), json!({}));
+    let (leader, acks) = (cluster.leading("S"), cluster.subscribe(0, "acks.*"));
+    cluster.transit().delay = Duration::from_millis(4);
+    cluster.transit().job_time = (0..3).map(|server| (server, Duration::from_millis(4))).collect();
+    cluster.begin_edit(replicas(to));
+    for step in 0..steps {
+        cluster.publish(0, "s.a", &format!("acks.{step}"), "", &format!("step {step}"));
+        cluster.run_for(Duration::from_millis(12));
+    }
+    let is_under_way = cluster.assigned("S").desired.is_some();
+    let victims = if hits_all { 0..3 } else { leader..leader + 1 };
+    victims.clone().for_each(|server| cluster.kill(server, true));
+    cluster.seconds(3);
+    victims.for_each(|server| cluster.start(server));
+    cluster.converge();
+    cluster.fill(10..11);
+    cluster.content("S");
+    let stored = cluster.common_content("S").expect("equal replicas");
+    let case = format!("{from} to {to} after {steps} steps, all: {hits_all}");
+    for (reply, ack) in cluster.take_routed(acks) {
+        let ack: Value = serde_json::from_slice(&ack.payload).expect("JSON");
+        if let Some(sequence) = ack["seq"].as_u64().filter(|_| error_code(&ack) == 0) {
+            assert_eq!(stored.get(&sequence), Some(&reply.replace("acks.", "step ")), "{case}");
+        }
+    }
+    cluster.leading("S.c");
+    assert_eq!(cluster.consume("c", 6), numbers(4..10), "{case}\n{}", cluster.log());
+    is_under_way
+}
+
+/// A server that lost its power just as it became the only replica took its last log for an orphan, and deleted it
+/// while it was replayed. `SCALING_STRIDE=1` tries every step.
+#[test]
+fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
+    let stride =
+        std::env::var("SCALING_STRIDE").map_or(5, |steps| steps.parse().expect("a number"));
+    for change in [(3, 1), (1, 3)] {
+        let (mut interrupted, mut late) = (0, 0);
+        // The last runs lose their power just after the end of the change.
+        for steps in (1..200).step_by(stride) {
+            let is_under_way = scale_with_power_loss(change, steps, steps % 2 == 0);
+            interrupted += u32::from(is_under_way);
+            late += u32::from(!is_under_way && interrupted > 0);
+            if late == 4 {
+                break;
+            }
+        }
+        assert!(interrupted > 5 && late == 4, "{change:?}: {interrupted} {late}");
+    }
+}
+
+/// The only server with the data is gone before the change reaches it, and learns of it from a snapshot.
+#[test]
+fn a_scale_up_waits_for_the_server_that_has_the_data() {
+    for asset in ["S", "S.c"] {
+        let stream = replicas(if asset == "S" { 1 } else { 3 });
+        let mut cluster = half_consumed(TestCluster::new(3), stream, replicas(1));
+        let host = cluster.leading(asset);
+        cluster.hand_over("", (host + 1) % 3);
+        cluster.kill(host, true);
+        if asset == "S" {
+            cluster.begin_edit(replicas(3));
+        } else {
+            let config =
+                json!({ "durable_name": "c", "ack_policy": "explicit", "num_replicas": 3 });
+            let request = json!({ "stream_name": "S", "config": config }).to_string();
+            cluster.publish(cluster.any(), "$JS.API.CONSUMER.CREATE.S.c", "nobody", "", &request);
+        }
+        cluster.seconds(10);
+        cluster.outdate_log("");
+        cluster.start(host);
+        cluster.converge();
+        cluster.hand_over(asset, (host + 1) % 3);
+        assert_eq!(
+            (cluster.content("S"), cluster.progress("S.c")),
+            (numbers(0..10), vec![4, 4, 0])
+        );
+    }
+}
+
+#[test]
+fn one_update_scales_a_stream_and_changes_its_subjects_and_sources() {
+    for (from, to) in [(3, 1), (1, 3)] {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "num_replicas": from, "sources": [{ "name": "O" }] }));
+        cluster.fill(0..1);
+        (0..3).for_each(|_| cluster.step_down("S"));
+        let changes = json!({ "num_replicas": to, "subjects": ["s.>", "t"], "sources": null });
+        let response = cluster.try_update("S", changes);
+        assert_eq!((error_code(&response), &response["sources"]), (0, &Value::Null));
+        cluster.converge();
+        assert_eq!(cluster.send("t", "", "1")["seq"], 2);
+        assert_eq!(cluster.content("S"), numbers(0..2));
+    }
+}
+
+#[test]
+fn messages_expire_on_time_on_replicas_that_came_later() {
+    for (storage, purged) in [("file", 0), ("memory", 0), ("file", 10), ("memory", 10)] {
+        let mut cluster = TestCluster::with_stream(
+            json!({ "num_replicas": 1, "storage": storage, "max_age": 20 * SECOND }),
+        );
+        cluster.fill(0..purged);
+        cluster.api(0, "STREAM.PURGE.S", "");
+        cluster.fill(0..10);
+        cluster.seconds(8);
+        cluster.edit("S", replicas(3));
+        assert_eq!(cluster.content("S"), numbers(0..10));
+        cluster.seconds(11);
+        assert_eq!(cluster.common_content("S").map(|left| left.len()), Ok(0), "{storage} {purged}");
+    }
+}
+
+#[test]
+fn new_replicas_learn_from_a_snapshot_where_sources_go_on() {
+    let configure = |settings: &mut jetstream::shard::Settings| settings.snapshot_sources = true;
+    let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
+    cluster.add_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T", "num_replicas": 1, "sources": [{ "name": "S" }] }));
+    cluster.fill(0..5);
+    assert_eq!(cluster.content("T"), numbers(0..5));
+    // The first message stays, and must not set the source back when the new replicas get it.
+    (2..=5).for_each(|sequence| {
+        drop(cluster.call_ok("STREAM.MSG.DELETE.T", json!({ "seq": sequence })))
+    });
+    cluster.edit("T", replicas(3));
+    cluster.step_down("T");
+    cluster.fill(5..6);
+    cluster.seconds(5);
+    assert_eq!(cluster.content("T"), ["0", "5"]);
+}
+
+/// The position was once dropped, and the source copied its messages again.
+#[test]
+fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T" }));
+    cluster.fill(0..10);
+    // The state of a replica that has got the snapshot before the assignment with the source.
+    for server in 0..3 {
+        let member = cluster.member(server);
+        let replica = member.hosted("A", "T").and_then(|id| member.replica(id)).expect("a replica");
+        let position = jetstream::store::source_positions::SourcePosition {
+            sequence: 7,
+            ..Default::default()
+        };
+        replica.store().set_source_position("S > >", position);
+    }
+    cluster.edit("T", json!({ "sources": [{ "name": "S" }] }));
+    assert_eq!(cluster.content("T"), numbers(7..10));
+}
+
+#[test]
+fn the_info_of_a_stream_shows_what_its_scale_up_waits_for() {
+    let mut servers = half_consumed(TestCluster::new(3), replicas(1), json!({}));
+    servers.transit().delay = Duration::from_millis(60);
+    servers.begin_edit(replicas(3));
+    let (host, mut seen) = (servers.leading("S"), Vec::new());
+    for _ in 0..200 {
+        let cluster = servers.api(host, "STREAM.INFO.S", "")["cluster"].take();
+        let all = cluster["replicas"].as_array().into_iter().flatten();
+        let pending = all.filter(|replica| replica["pending"] == true).count();
+        let desired = cluster["desired"]["replicas"].as_array().map_or(0, Vec::len);
+        let status = &cluster["desired"]["status"];
+        let is_adding =
+            status["description"].as_str().is_some_and(|text| text.starts_with("adding peer s"));
+        seen.push((desired, status["type"].as_str().map(str::to_owned), is_adding, pending));
+    }
+    assert!(seen.contains(&(3, Some("meta".to_owned()), false, 0)), "{seen:?}");
+    assert!(seen.contains(&(3, Some("membership".to_owned()), true, 1)), "{seen:?}");
+    servers.converge();
+    let cluster = servers.info_of("S")["cluster"].to_string();
+    assert!(!cluster.contains("desired") && !cluster.contains("pending"), "{cluster}");
+}
+
+#[test]
+fn a_new_retention_takes_effect_when_every_peer_has_every_consumer() {
+    let running = |cluster: &TestCluster| {
+        let config = |server| {
+            let member = cluster.running(server);
+            json!(member.stream(member.hosted("A", "S")?)?.config().retention)
+                .as_str()
+                .map(str::to_owned)
+        };
+        (0..3).filter_map(config).collect::<Vec<_>>()
+    };
+    for ends_with in ["interest", "limits"] {
+        let mut cluster = half_consumed(
+            TestCluster::new(3),
+            json!({ "placement": { "cluster": "C" } }),
+            replicas(1),
+        );
+        cluster.add_consumer(
+            json!({ "name": "e", "inactive_threshold": 3_600 * SECOND, "deliver_policy": "new" }),
+        );
+        cluster.mute(&["$SYS.JSC.CONSUMER."]);
+        let response =
+            cluster.try_update("S", json!({ "retention": "interest", "placement": null }));
+        assert_eq!(response["config"]["retention"], "interest");
+        // A client edits another field of the configuration that it is shown.
+        let mut config = cluster.info_of("S")["config"].take();
+        assert_eq!(
+            (&config["retention"], &config["placement"]),
+            (&json!("interest"), &Value::Null)
+        );
+        (config["description"], config["retention"]) = (json!("edited"), json!(ends_with));
+        cluster.api(0, "STREAM.UPDATE.S", &config.to_string());
+        assert_eq!(
+            (cluster.content("S"), running(&cluster)),
+            (numbers(0..10), vec!["limits".to_owned(); 3])
+        );
+        cluster.mute(&[]);
+        cluster.converge();
+        assert_eq!(running(&cluster), [ends_with; 3]);
+        assert_eq!(cluster.info_of("S")["config"]["description"], "edited");
+        if ends_with == "interest" {
+            assert_eq!((cluster.peers("S.c").len(), cluster.peers("S.e").len()), (3, 3));
+            assert_eq!(cluster.content("S"), numbers(4..10));
+            cluster.edit("S", json!({ "retention": "limits" }));
+        }
+        assert_eq!(cluster.peers("S.e").len(), 1);
+    }
+}
+
+#[test]
+fn a_stream_becomes_an_interest_stream_while_its_consumers_work() {
+    for (count, storage) in [(1, "file"), (3, "file"), (3, "memory")] {
+        let stream = json!({ "num_replicas": count, "storage": storage });
+        let mut cluster = half_consumed(TestCluster::new(3), stream, json!({}));
+        cluster.add_durable("d", json!({ "ack_policy": "all", "num_replicas": 1 }));
+        assert_eq!(cluster.consume("d", 8), numbers(0..8));
+        let under_way = cluster.fetch("c", 2);
+        cluster.begin_edit(json!({ "retention": "interest" }));
+        under_way
+            .iter()
+            .for_each(|message| cluster.publish(0, &text(&message.reply), "", "", "+ACK"));
+        cluster.run_for(Duration::from_millis(1));
+        assert_eq!(
+            cluster.assigned("S").desired.is_some(),
+            count > 1,
+            "one replica needs no steps"
+        );
+        cluster.fill(10..12);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), numbers(6..12));
+    }
+}

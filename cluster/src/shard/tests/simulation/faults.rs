@@ -1,0 +1,334 @@
+//! What goes wrong in a run. Each seed uses a random few of the faults: with all at once nothing would progress.
+//!
+//! Only one server, the unlucky one, ever loses what it has synced: the promise holds while a majority keeps its disks.
+
+use super::{Coverage, recovery};
+use crate::shard::tests::test_cluster::{Profile, TestCluster};
+use jetstream::disk::{Disk, Fault as DiskFault};
+use jetstream::util::random::Random;
+use jetstream::util::time::Timestamp;
+use serde_json::{Value, json};
+use std::path::Path;
+use std::time::Duration;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fault {
+    Kill,
+    PowerLoss,
+    PowerLossEverywhere,
+    PowerLossInAWrite,
+    Restart,
+    Isolation,
+    CutLink,
+    LostMessages,
+    SlowDisk,
+    FullDisk,
+    WipedDisk,
+    FlippedBit,
+    StepDown,
+    RepeatedOutage,
+    DamagedLogTail,
+    KillWithoutJournal,
+}
+
+impl Fault {
+    /// Whether it stops and starts all servers itself, so that no other fault may be under way.
+    fn is_exclusive(self) -> bool {
+        matches!(self, Fault::RepeatedOutage | Fault::DamagedLogTail | Fault::KillWithoutJournal)
+    }
+}
+
+const ALL: [Fault; 16] = {
+    use Fault::*;
+    [
+        Kill,
+        PowerLoss,
+        PowerLossEverywhere,
+        PowerLossInAWrite,
+        Restart,
+        Isolation,
+        CutLink,
+        LostMessages,
+        SlowDisk,
+        FullDisk,
+        WipedDisk,
+        FlippedBit,
+        StepDown,
+        RepeatedOutage,
+        DamagedLogTail,
+        KillWithoutJournal,
+    ]
+};
+
+/// The names of the faults in the coverage, in the order of [`ALL`].
+pub(super) const NAMES: [&str; 16] = [
+    "kill",
+    "power loss",
+    "power loss everywhere",
+    "power loss in a write",
+    "restart",
+    "isolation",
+    "cut link",
+    "lost messages",
+    "slow disk",
+    "full disk",
+    "wiped disk",
+    "flipped bit",
+    "step-down",
+    "repeated outage",
+    "damaged log tail",
+    "kill without journal",
+];
+
+/// The changes of peers in the coverage.
+pub(super) const MOVES: [&str; 4] = ["scale", "move", "evacuate", "cancel"];
+
+/// Five servers: the first three have the tag `low`, the last three `high`.
+pub(super) fn profiles() -> Vec<Profile> {
+    let tags: [&[&str]; 5] = [&["low"], &["low"], &["low", "high"], &["high"], &["high"]];
+    let profile = |tags: &[&str]| Profile {
+        tags: tags.iter().map(ToString::to_string).collect(),
+        ..Profile::default()
+    };
+    tags.map(profile).into()
+}
+
+const USUAL_JOB: Duration = Duration::from_millis(4);
+
+pub(super) struct Faults {
+    random: Random,
+    servers: usize,
+    chosen: Vec<Fault>,
+    unlucky: usize,
+    /// Only the unlucky server ever stops, so a stream in memory must survive.
+    spares_memory: bool,
+    /// Faults that last, with their servers and their ends.
+    lasting: Vec<(Timestamp, Fault, usize)>,
+    fresh_streams: recovery::FreshStreams,
+}
+
+impl Faults {
+    pub fn choose(servers: usize, mut random: Random) -> Faults {
+        let spares_memory = random.below(6) == 0;
+        let mut chosen: Vec<Fault> =
+            (0..4).map(|_| ALL[random.below(ALL.len() as u64) as usize]).collect();
+        chosen.retain(|fault| {
+            !spares_memory || !(*fault == Fault::PowerLossEverywhere || fault.is_exclusive())
+        });
+        chosen.push(Fault::Kill);
+        let unlucky = random.below(servers as u64) as usize;
+        Faults {
+            random,
+            servers,
+            chosen,
+            unlucky,
+            spares_memory,
+            lasting: Vec::new(),
+            fresh_streams: recovery::FreshStreams::default(),
+        }
+    }
+
+    pub fn spares_memory(&self) -> bool {
+        self.spares_memory
+    }
+
+    /// Makes messages and jobs take time.
+    pub fn begin(&mut self, cluster: &mut TestCluster) {
+        let transit = cluster.transit();
+        transit.random = Random::new(self.random.next());
+        transit.delay = Duration::from_millis([1, 5, 25][self.random.below(3) as usize]);
+        transit.job_time = (0..self.servers).map(|server| (server, USUAL_JOB)).collect();
+        if cluster.profiles[0].is_like_go {
+            // It confirms an entry without waiting for a sync.
+            cluster.transit().job_time.remove(&0);
+        }
+    }
+
+    /// Ends the faults whose time is over, and now and then begins another one.
+    pub fn strike(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
+        for (end, fault, server) in std::mem::take(&mut self.lasting) {
+            if fault == Fault::PowerLossInAWrite && cluster.disk(server).is_crashed() {
+                cluster.kill(server, true);
+            }
+            if end <= cluster.now {
+                self.end(cluster, fault, server);
+            } else {
+                self.lasting.push((end, fault, server));
+            }
+        }
+        let is_excluded = self.lasting.iter().any(|(_, fault, _)| fault.is_exclusive());
+        if is_excluded || self.lasting.len() >= 2 || self.random.below(25) > 0 {
+            return;
+        }
+        let fault = self.chosen[self.random.below(self.chosen.len() as u64) as usize];
+        if fault.is_exclusive() {
+            self.heal(cluster);
+        }
+        let stops = matches!(
+            fault,
+            Fault::Kill
+                | Fault::PowerLoss
+                | Fault::PowerLossInAWrite
+                | Fault::Restart
+                | Fault::FullDisk
+        );
+        let loses =
+            matches!(fault, Fault::WipedDisk | Fault::FlippedBit) || (stops && self.spares_memory);
+        let server =
+            if loses { self.unlucky } else { self.random.below(self.servers as u64) as usize };
+        if cluster.runs(server) && self.lasting.iter().all(|(.., other)| *other != server) {
+            cluster.record(&format!("{fault:?} of {server}"));
+            *coverage.entry(NAMES[fault as usize]).or_default() += 1;
+            self.start(cluster, fault, server);
+            let end =
+                cluster.now.saturating_add(self.random.duration(Duration::from_millis(2_500)));
+            self.lasting.push((end, fault, server));
+        }
+    }
+
+    /// The server that misses the entries which [`Fault::DamagedLogTail`] damages.
+    fn lagging(&self) -> usize {
+        (self.unlucky + 1) % self.servers
+    }
+
+    fn start(&mut self, cluster: &mut TestCluster, fault: Fault, server: usize) {
+        match fault {
+            Fault::Kill => cluster.kill(server, false),
+            Fault::PowerLoss => cluster.kill(server, true),
+            Fault::PowerLossEverywhere => {
+                (0..self.servers).for_each(|server| cluster.kill(server, true))
+            }
+            Fault::PowerLossInAWrite => {
+                let disk = cluster.disk(server);
+                disk.set_fault(disk.calls() + self.random.below(60), DiskFault::Crash);
+            }
+            Fault::Restart => cluster.stop(server),
+            Fault::RepeatedOutage => {
+                self.fresh_streams.add(cluster);
+                recovery::repeat_outages(cluster, &mut self.random);
+            }
+            Fault::DamagedLogTail => cluster.kill(self.lagging(), false),
+            Fault::KillWithoutJournal => recovery::restart_without_journal(cluster),
+            Fault::Isolation => cluster.cut_off(server, true),
+            Fault::CutLink => {
+                let other = (server + 1) % self.servers;
+                cluster.transit().cuts.insert((server.min(other), server.max(other)));
+            }
+            Fault::LostMessages => cluster.transit().loss = 10 + self.random.below(100),
+            Fault::SlowDisk => {
+                cluster.transit().job_time.insert(server, Duration::from_millis(600));
+            }
+            Fault::FullDisk => cluster.disk(server).fill_up(),
+            Fault::WipedDisk => cluster.wipe(server),
+            Fault::FlippedBit => {
+                let stream = ["LOG", "KV", "QUEUE"][self.random.below(3) as usize];
+                let block = format!("/js/A/streams/{stream}/msgs/1.blk");
+                let content = cluster.disk(server).read(Path::new(&block)).unwrap_or_default();
+                let offset = self.random.below(content.len().max(1) as u64) as usize;
+                // No checksum of the format covers the length of a header, which stands before it.
+                let is_header =
+                    |at| content.get(at..).is_some_and(|rest| rest.starts_with(b"NATS/1.0"));
+                if !(offset + 1..=offset + 4).any(is_header) {
+                    cluster.disk(server).flip_bit(
+                        Path::new(&block),
+                        offset,
+                        self.random.below(8) as u8,
+                    );
+                }
+            }
+            Fault::StepDown => {
+                let calls = [
+                    "STREAM.LEADER.STEPDOWN.LOG",
+                    "STREAM.LEADER.STEPDOWN.KV",
+                    "STREAM.LEADER.STEPDOWN.QUEUE",
+                    "CONSUMER.LEADER.STEPDOWN.LOG.c",
+                    "CONSUMER.LEADER.STEPDOWN.QUEUE.c",
+                ];
+                for call in calls {
+                    cluster.publish(server, &format!("$JS.API.{call}"), "nobody", "", "");
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, cluster: &mut TestCluster, fault: Fault, server: usize) {
+        cluster.record(&format!("end of {fault:?} of {server}"));
+        match fault {
+            Fault::Isolation => cluster.cut_off(server, false),
+            Fault::CutLink => cluster.transit().cuts.clear(),
+            Fault::DamagedLogTail => {
+                recovery::damage_log_tail(cluster, self.unlucky, self.lagging(), &mut self.random);
+            }
+            Fault::LostMessages => cluster.transit().loss = 0,
+            Fault::SlowDisk => drop(cluster.transit().job_time.insert(server, USUAL_JOB)),
+            Fault::FullDisk => cluster.disk(server).set_capacity(None),
+            Fault::PowerLossInAWrite if cluster.disk(server).is_crashed() => {
+                cluster.kill(server, true)
+            }
+            Fault::PowerLossInAWrite => cluster.disk(server).clear_faults(),
+            _ => {}
+        }
+        // A server that lost its power with all others starts when its own fault is over too.
+        for server in 0..self.servers {
+            let is_held = self.lasting.iter().any(|(.., other)| *other == server);
+            if !cluster.runs(server) && !is_held {
+                cluster.disk(server).set_capacity(None);
+                cluster.disk(server).clear_faults();
+                // Nothing on the disk depends on the number of shards.
+                cluster.profiles[server].shards = 1 + self.random.below(3) as usize;
+                cluster.start(server);
+            }
+        }
+    }
+
+    /// Now and then asks for other peers of a stream, whatever is under way. Needs the servers of [`profiles`].
+    pub fn move_streams(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
+        let Some(leader) = cluster.meta_leader().filter(|_| self.random.below(20) == 0) else {
+            return;
+        };
+        let stream = ["LOG", "KV", "QUEUE", "COPY"][self.random.below(4) as usize];
+        let Some(assigned) = cluster.assignments().stream("A", stream) else { return };
+        let mut config = json!(assigned.assignment.stream.config);
+        let choice = self.random.below(MOVES.len() as u64) as usize;
+        // Never fewer than three replicas: the unlucky server may lose its disk.
+        let (call, body) = match MOVES[choice] {
+            "scale" => {
+                let replicas = if config["num_replicas"] == 3 { 5 } else { 3 };
+                (config["num_replicas"], config["placement"]) = (json!(replicas), Value::Null);
+                ("UPDATE", config.to_string())
+            }
+            "move" => {
+                let tag = ["low", "high"][self.random.below(2) as usize];
+                config["placement"] = json!({ "tags": [tag] });
+                ("UPDATE", config.to_string())
+            }
+            "evacuate" => (
+                "PEER.EVACUATE",
+                json!({ "peer": format!("s{}", self.random.below(5)) }).to_string(),
+            ),
+            _ => ("CANCEL_MOVE", String::new()),
+        };
+        cluster.record(&format!("{} {stream}: {body}", MOVES[choice]));
+        *coverage.entry(MOVES[choice]).or_default() += 1;
+        cluster.publish(leader, &format!("$JS.API.STREAM.{call}.{stream}"), "nobody", "", &body);
+    }
+
+    /// An error unless the streams that faults have created are complete.
+    pub fn check_end(&self, cluster: &mut TestCluster) -> Result<(), String> {
+        self.fresh_streams.check_end(cluster)
+    }
+
+    /// Leaves out the faults that destroy synced data, which a single replica cannot survive.
+    pub fn keep_synced_data(&mut self) {
+        self.chosen.retain(|fault| {
+            !matches!(fault, Fault::WipedDisk | Fault::FlippedBit | Fault::DamagedLogTail)
+        });
+    }
+
+    /// Ends all faults.
+    pub fn heal(&mut self, cluster: &mut TestCluster) {
+        while let Some((_, fault, server)) = self.lasting.pop() {
+            self.end(cluster, fault, server);
+        }
+    }
+}

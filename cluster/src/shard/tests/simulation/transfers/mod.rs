@@ -1,0 +1,101 @@
+//! Data on its way to another place: to mirrors and sources, into backups, and to new replicas.
+//!
+//! A seed runs one [`Workload`] on five servers. Besides the usual faults, an [`Operator`] changes
+//! the leaders and the replicas of every stream and consumer, down to a single replica.
+//! `SOURCE_SEEDS`, `BACKUP_SEEDS` and `QUEUE_SEEDS` choose the seeds, as in `200..300`.
+
+mod backups;
+mod clients;
+mod operator;
+mod queues;
+mod sources;
+
+use super::faults::{self, Faults};
+use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, check_peers, describe, settings};
+use crate::shard::tests::test_cluster::TestCluster;
+use jetstream::util::random::Random;
+use operator::Operator;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Streams, their clients, and the checks of what those have seen.
+trait Workload {
+    /// Creates the streams and consumers.
+    fn start(cluster: &mut TestCluster, random: Random) -> Self;
+
+    /// Runs one round of the clients. They publish new messages only while `produces`.
+    fn act(&mut self, cluster: &mut TestCluster, produces: bool);
+
+    /// Called once the cluster is healthy again. An error says what has not settled yet.
+    fn check_end(&mut self, cluster: &mut TestCluster) -> Result<(), String>;
+}
+
+fn pick<T: Clone>(random: &mut Random, choices: &[T]) -> T {
+    choices[random.below(choices.len() as u64) as usize].clone()
+}
+
+fn check_health(cluster: &TestCluster) -> Result<(), String> {
+    check_peers(cluster)?;
+    (0..cluster.servers()).find_map(|server| cluster.health_problem(server)).map_or(Ok(()), Err)
+}
+
+/// Returns whether the seed has passed.
+fn run<W: Workload>(seed: u64) -> bool {
+    let mut random = Random::new(seed);
+    let mut cluster = TestCluster::of(faults::profiles(), settings(&mut random), seed << 16);
+    let mut faults = Faults::choose(cluster.servers(), Random::new(random.next()));
+    faults.keep_synced_data();
+    let mut operator = Operator::new(Random::new(random.next()));
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        let mut workload = W::start(&mut cluster, random);
+        faults.begin(&mut cluster);
+        for _ in 0..ROUNDS {
+            workload.act(&mut cluster, true);
+            // With servers down most of the time, few changes of replicas would reach their end.
+            if seed.is_multiple_of(2) {
+                faults.strike(&mut cluster, &mut Coverage::new());
+            }
+            operator.act(&mut cluster);
+            cluster.run_for(ROUND);
+        }
+        faults.heal(&mut cluster);
+        let until = cluster.now.saturating_add(HEALED_WITHIN);
+        while let Err(why) = check_health(&cluster).and_then(|()| workload.check_end(&mut cluster))
+        {
+            assert!(cluster.now < until, "not healed: {why}");
+            for _ in 0..4 {
+                workload.act(&mut cluster, false);
+                cluster.run_for(ROUND * 2);
+            }
+        }
+    }));
+    if outcome.is_err() {
+        eprintln!("seed {seed} failed; SIMULATION_LOG=1 shows the logs");
+        if std::env::var_os("SIMULATION_LOG").is_some() {
+            eprintln!("{}\n{}", cluster.log(), describe(&cluster));
+        }
+    }
+    outcome.is_ok()
+}
+
+fn run_seeds<W: Workload>(variable: &str, usual: &str) {
+    let seeds = std::env::var(variable).unwrap_or_else(|_| usual.to_owned());
+    let (first, end) = seeds.split_once("..").expect("a range of seeds");
+    let seeds = first.parse::<u64>().expect("a seed")..end.parse().expect("a seed");
+    let failed: Vec<u64> = seeds.filter(|seed| !run::<W>(*seed)).collect();
+    assert!(failed.is_empty(), "failed {variable}: {failed:?}");
+}
+
+#[test]
+fn mirrors_and_sources_store_every_message_once() {
+    run_seeds::<sources::Sources>("SOURCE_SEEDS", "0..4");
+}
+
+#[test]
+fn a_backup_is_complete_or_fails() {
+    run_seeds::<backups::Backups>("BACKUP_SEEDS", "0..2");
+}
+
+#[test]
+fn changes_of_replicas_keep_messages_and_acknowledgements() {
+    run_seeds::<queues::Queues>("QUEUE_SEEDS", "0..4");
+}

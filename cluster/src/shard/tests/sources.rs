@@ -1,0 +1,294 @@
+//! Mirrors and sources, and the consumers that they have on their origins.
+
+use super::script::{SECOND, merged, numbers, text};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+
+/// The configurations of `T` as a mirror of `S`, and with `S` as its source.
+fn both(origin: Value) -> [Value; 2] {
+    let origin = merged(json!({ "name": "S" }), origin);
+    [json!({ "name": "T", "mirror": origin }), json!({ "name": "T", "sources": [origin] })]
+}
+
+fn consumer_names(cluster: &mut TestCluster) -> Vec<String> {
+    cluster.seconds(3);
+    serde_json::from_value(cluster.api(cluster.any(), "CONSUMER.NAMES.S", "")["consumers"].take())
+        .expect("names")
+}
+
+#[test]
+fn every_retention_is_copied_with_a_provided_consumer_and_without() {
+    for (retention, replicas) in
+        [("limits", 3), ("interest", 3), ("workqueue", 3), ("workqueue", 1)]
+    {
+        for is_provided in [true, false] {
+            let provided = json!({ "consumer": { "name": "c", "deliver_subject": "deliver" } });
+            for config in both(if is_provided { provided } else { json!({}) }) {
+                let mut cluster = TestCluster::with_stream(
+                    json!({ "retention": retention, "num_replicas": replicas }),
+                );
+                let flow = json!({ "deliver_subject": "deliver", "ack_policy": "flow_control", "idle_heartbeat": SECOND });
+                cluster.add_consumer(if is_provided { flow } else { json!({}) });
+                cluster.fill(0..2);
+                cluster.add_stream(config);
+                cluster.fill(2..4);
+                cluster.seconds(3);
+                assert_eq!(cluster.content("T"), numbers(0..4), "{retention} {is_provided}");
+                let info = cluster.info_of("T");
+                assert!(info["mirror"]["error"].is_null() && info["sources"][0]["error"].is_null());
+                let is_needed = retention == "limits" || (retention == "interest" && !is_provided);
+                assert!(
+                    cluster.content("S").is_empty() != is_needed
+                        || retention == "workqueue" && !is_provided
+                );
+            }
+        }
+    }
+}
+
+/// The origin's leader once created that consumer by itself, unknown to the other servers. The next leader then
+/// dropped messages of an interest stream that no consumer seemed to need.
+#[test]
+fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
+    for config in both(json!({})) {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        cluster.add_stream(config);
+        assert_eq!(consumer_names(&mut cluster).len(), 1);
+        for round in 0..3 {
+            if round == 2 {
+                cluster.restart_all(true)
+            } else {
+                cluster.step_down("S")
+            }
+            cluster.fill(round * 3..round * 3 + 3);
+            cluster.seconds(30);
+            assert_eq!(
+                (cluster.content("T"), cluster.content("S")),
+                (numbers(0..round * 3 + 3), numbers(0..0))
+            );
+        }
+    }
+}
+
+#[test]
+fn a_source_starts_over_with_a_recreated_work_queue() {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    cluster.fill(0..5);
+    assert_eq!(cluster.content("T"), numbers(0..5));
+    cluster.api(0, "STREAM.DELETE.S", "");
+    cluster.add_stream(json!({ "retention": "workqueue" }));
+    cluster.fill(5..7);
+    cluster.seconds(30);
+    assert_eq!((cluster.content("T"), cluster.content("S")), (numbers(0..7), numbers(0..0)));
+}
+
+#[test]
+fn the_consumer_on_a_work_queue_goes_with_its_mirror_or_source() {
+    for (config, removal) in
+        both(json!({})).into_iter().zip([json!({ "mirror": null }), json!({ "sources": null })])
+    {
+        for is_deleted in [true, false] {
+            let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+            cluster.add_stream(config.clone());
+            assert_eq!(consumer_names(&mut cluster).len(), 1);
+            if is_deleted {
+                drop(cluster.api(0, "STREAM.DELETE.T", ""))
+            } else {
+                cluster.edit("T", removal.clone())
+            }
+            assert_eq!(consumer_names(&mut cluster).len(), 0, "{config} {is_deleted}");
+        }
+    }
+}
+
+#[test]
+fn the_consumers_on_a_work_queue_follow_the_sources_but_a_provided_one_stays() {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    let first = consumer_names(&mut cluster);
+    cluster.edit("T", json!({ "sources": [{ "name": "S", "filter_subject": "s.a" }, { "name": "S", "filter_subject": "s.b" }] }));
+    let second = consumer_names(&mut cluster);
+    assert!(second.len() == 2 && !second.contains(&first[0]), "{first:?} {second:?}");
+    cluster.add_consumer(json!({ "deliver_subject": "deliver", "ack_policy": "flow_control", "idle_heartbeat": SECOND }));
+    cluster.edit("T", json!({ "sources": [{ "name": "S", "consumer": { "name": "c", "deliver_subject": "deliver" } }] }));
+    cluster.api(0, "STREAM.DELETE.T", "");
+    assert_eq!(consumer_names(&mut cluster), ["c"]);
+}
+
+#[test]
+fn the_consumer_of_a_mirror_counts_for_no_limit_and_takes_no_subjects_of_a_work_queue() {
+    let filtered = json!({ "subject_transforms": [{ "src": "s.a" }, { "src": "s.b" }] });
+    for (origin, filters) in [(json!({}), &[""][..]), (filtered, &["s.a", "s.b"])] {
+        let mut cluster = TestCluster::with_stream(
+            json!({ "retention": "workqueue", "max_consumers": filters.len() }),
+        );
+        cluster.add_stream(both(origin)[0].clone());
+        assert_eq!(consumer_names(&mut cluster).len(), 1);
+        for (n, filter) in filters.iter().enumerate() {
+            cluster.add_durable(&format!("c{n}"), json!({ "filter_subject": filter }));
+        }
+        assert_eq!(cluster.consumer_refusal("more", json!({ "filter_subject": "s.c" })), 10026);
+    }
+}
+
+#[test]
+fn a_filtered_source_leaves_other_messages_and_schedules_in_a_work_queue() {
+    for replicas in [1, 3] {
+        let config = json!({ "retention": "workqueue", "allow_msg_schedules": true, "num_replicas": replicas });
+        let mut cluster = TestCluster::with_stream(config);
+        let schedule = |cluster: &TestCluster, seconds| {
+            let at = cluster.now.saturating_add(std::time::Duration::from_secs(seconds));
+            format!("Nats-Schedule: @at {at}\r\nNats-Schedule-Target: s.target")
+        };
+        let (soon, never) = (schedule(&cluster, 2), schedule(&cluster, 3_600));
+        cluster.send_all(&[
+            ("s.target", "", "0"),
+            ("s.other", "", "other"),
+            ("s.keep", &never, "later"),
+            ("s.fire", &soon, "1"),
+        ]);
+        cluster.seconds(3);
+        cluster.add_stream(
+            json!({ "name": "T", "sources": [{ "name": "S", "filter_subject": "s.target" }] }),
+        );
+        cluster.seconds(4);
+        assert_eq!(cluster.content("T"), numbers(0..2));
+        assert_eq!(cluster.content("S"), ["other", "later"]);
+    }
+}
+
+#[test]
+fn a_start_time_does_not_bring_purged_messages_back() {
+    for config in both(json!({ "opt_start_time": "2020-01-01T00:00:00Z" })) {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_stream(config);
+        cluster.fill(0..10);
+        assert_eq!(cluster.content("T"), numbers(0..10));
+        cluster.api(0, "STREAM.PURGE.T", "");
+        cluster.restart_all(false);
+        cluster.fill(10..11);
+        cluster.seconds(5);
+        assert_eq!(cluster.content("T"), ["10"]);
+    }
+}
+
+#[test]
+fn two_streams_source_each_others_subjects() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T", "subjects": ["t.>"], "sources": [{ "name": "S", "filter_subject": "s.>" }] }));
+    cluster.edit("S", json!({ "sources": [{ "name": "T", "filter_subject": "t.>" }] }));
+    cluster.send("s.a", "", "0");
+    cluster.send("t.a", "", "1");
+    assert_eq!((cluster.content("S"), cluster.content("T")), (numbers(0..2), numbers(0..2)));
+}
+
+#[test]
+fn a_time_to_live_is_copied_and_counts_only_where_it_is_allowed() {
+    for allows in [true, false] {
+        for config in both(json!({})) {
+            let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
+            cluster.add_stream(merged(config, json!({ "allow_msg_ttl": allows })));
+            cluster.send("s.a", "Nats-TTL: 4s", "0");
+            assert!(cluster.header_of("T", 1).contains("Nats-TTL: 4s"));
+            cluster.seconds(4);
+            assert_eq!(cluster.content("T").is_empty(), allows);
+        }
+    }
+}
+
+#[test]
+fn a_source_waits_for_room_on_a_subject_and_passes_over_duplicates() {
+    let mut cluster = TestCluster::with_stream(json!({ "duplicate_window": SECOND / 10 }));
+    cluster.add_stream(json!({
+        "name": "T", "sources": [{ "name": "S" }], "storage": "memory", "duplicate_window": 100 * SECOND,
+        "max_msgs_per_subject": 1, "discard": "new", "discard_new_per_subject": true,
+    }));
+    cluster.fill(0..2);
+    assert_eq!(cluster.content("T"), ["0"]);
+    cluster.api(0, "STREAM.PURGE.T", "");
+    cluster.seconds(5);
+    for (subject, id, body) in
+        [("s.b", "same", "2"), ("s.c", "same", "duplicate"), ("s.d", "other", "3")]
+    {
+        assert!(cluster.send(subject, &format!("Nats-Msg-Id: {id}"), body)["duplicate"].is_null());
+    }
+    assert_eq!(cluster.content("T"), numbers(1..4));
+}
+
+#[test]
+fn a_healthy_source_keeps_its_consumer_and_ignores_repeated_deliveries() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    let (requests, deliveries) = (
+        cluster.subscribe_as_system(0, "$JS.API.CONSUMER.CREATE.>"),
+        cluster.subscribe(0, "$JS.S.>"),
+    );
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    cluster.fill(0..5);
+    let (to, third) = cluster
+        .take_routed(deliveries)
+        .into_iter()
+        .find(|(_, message)| message.payload == "2")
+        .expect("a delivery");
+    // The meta leader changes and looks for orphans, and so does a server that returns.
+    let other = (0..3)
+        .find(|server| ![cluster.leading("S"), cluster.leading("T")].contains(server))
+        .expect("a third server");
+    cluster.hand_over("", other);
+    cluster.stop(other);
+    cluster.start(other);
+    cluster.seconds(30);
+    cluster.publish(0, &to, &text(&third.reply), "", "2");
+    cluster.fill(5..6);
+    assert_eq!((cluster.content("T"), cluster.take(requests).len()), (numbers(0..6), 1));
+}
+
+#[test]
+fn a_leader_that_goes_with_messages_in_flight_doubles_and_loses_none() {
+    for config in both(json!({ "filter_subject": "s.a" })) {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_stream(config);
+        cluster.transit().delay = std::time::Duration::from_millis(6);
+        for round in 0..6 {
+            cluster.converge();
+            for n in round * 4..round * 4 + 4 {
+                // A mirror proposes a gap for each message that its filter passes over.
+                cluster.publish(0, "s.other", "", "", "x");
+                cluster.publish(0, "s.a", "", "", &n.to_string());
+            }
+            cluster.run_for(std::time::Duration::from_millis(3 * round as u64));
+            cluster.step_down("T");
+            cluster.seconds(3);
+        }
+        assert_eq!(cluster.content("T"), numbers(0..24));
+    }
+}
+
+#[test]
+fn a_mirror_takes_a_huge_gap_in_one_entry() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" } }));
+    cluster.fill(0..1);
+    cluster.api(0, "STREAM.PURGE.S", r#"{"seq":100000001}"#);
+    cluster.fill(1..2);
+    assert_eq!(cluster.extent("T"), [2, 1, 100_000_001]);
+    cluster.restart_all(true);
+    assert_eq!(cluster.extent("T"), [2, 1, 100_000_001]);
+}
+
+/// The next leader once started its count of deliveries anew. The source passed over them until the new count had
+/// reached the old one, and then acknowledged them all.
+#[test]
+fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_is_reset() {
+    for is_reset in [false, true] {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+        cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+        cluster.fill(0..3);
+        let consumer = format!("S.{}", consumer_names(&mut cluster)[0]);
+        let call = if is_reset { "RESET" } else { "LEADER.STEPDOWN" };
+        cluster.api(0, &format!("CONSUMER.{call}.{consumer}"), "");
+        cluster.fill(3..10);
+        cluster.seconds(5);
+        assert_eq!((cluster.content("T"), cluster.content("S")), (numbers(0..10), numbers(0..0)));
+    }
+}

@@ -1,0 +1,391 @@
+//! Requests about streams and consumers in a cluster that has no faults.
+
+use super::operator::{assert_has, assert_refused, durable, ephemeral, payloads, peers_in};
+use super::script::{SECOND, error_code, numbers, text};
+use super::test_cluster::TestCluster;
+use jetstream::disk::Disk;
+use serde_json::{Value, json};
+use std::path::Path;
+
+#[test]
+fn streams_of_any_storage_and_size_are_created_read_and_deleted() {
+    let mut cluster = TestCluster::new(5);
+    for (storage, replicas) in [("file", 1), ("file", 2), ("file", 3), ("memory", 3)] {
+        let config = json!({ "storage": storage, "num_replicas": replicas });
+        cluster.add_stream(config.clone());
+        cluster.add_stream(config);
+        cluster.fill(0..10);
+        let info = cluster.info("S");
+        let leader = format!("s{}", cluster.leader_of("S"));
+        assert_has!(info, { "state": { "messages": 10 }, "cluster": { "name": "C", "leader": leader } });
+        assert_eq!((peers_in(&info).len(), peers_in(&info)), (replicas, cluster.hosts("S")));
+        assert_has!(cluster.call("CONSUMER.LIST.S", Value::Null), { "consumers": [] });
+
+        for _ in 0..2 {
+            let consumer = cluster.add_consumer(json!({}));
+            assert_has!(consumer, { "num_pending": 10, "config": { "max_ack_pending": 1_000 } });
+            assert_eq!(peers_in(&consumer), peers_in(&info));
+        }
+        assert_has!(cluster.call("CONSUMER.NAMES.S", Value::Null), { "consumers": ["c"] });
+        assert_has!(cluster.call("CONSUMER.LIST.S", Value::Null)["consumers"][0], { "name": "c" });
+        let inbox = cluster.subscribe(4, "pushed");
+        cluster.add_consumer(durable("p", json!({ "deliver_subject": "pushed" })));
+        cluster.seconds(1);
+        assert_eq!(payloads(&cluster.take(inbox)), numbers(0..10));
+        assert_eq!(cluster.fetch("c", 1).len(), 1);
+
+        assert_has!(cluster.call("STREAM.MSG.GET.S", json!({ "seq": 1 })), { "message": { "data": "MA==" } });
+        for sequence in [2, 4, 6] {
+            cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": sequence }));
+        }
+        assert_has!(cluster.info("S")["state"], { "num_deleted": 3, "deleted": null });
+        let detailed = cluster.call("STREAM.INFO.S", json!({ "deleted_details": true }));
+        assert_has!(detailed["state"], { "deleted": [2, 4, 6] });
+        assert_has!(cluster.call("STREAM.PURGE.S", Value::Null), { "purged": 7 });
+        assert_has!(cluster.info("S")["state"], { "messages": 0, "first_seq": 11 });
+
+        cluster.call_ok("CONSUMER.DELETE.S.c", Value::Null);
+        cluster.call_ok("STREAM.DELETE.S", Value::Null);
+        assert_has!(cluster.call("INFO", Value::Null), { "streams": 0, "consumers": 0 });
+    }
+}
+
+#[test]
+fn infos_name_the_raft_group_and_its_directory_names_the_asset() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    for (asset, labels) in [
+        ("S", json!({ "account": "A", "stream": "S", "type": "stream" })),
+        ("S.c", json!({ "account": "A", "stream": "S", "consumer": "c", "type": "consumer" })),
+    ] {
+        let group = cluster.info(asset)["cluster"]["raft_group"].clone();
+        let path =
+            Path::new("/js/$SYS/_js_").join(group.as_str().expect("a name")).join("meta.inf");
+        let file = cluster.disk(0).read(&path).expect("a file");
+        assert_eq!(serde_json::from_slice::<Value>(&file).expect("JSON")["metadata"], labels);
+    }
+}
+
+#[test]
+fn an_update_takes_effect_and_a_refused_one_changes_nothing() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "max_msgs": 2, "discard": "new", "placement": {} }));
+    cluster.add_stream(json!({ "name": "OTHER" }));
+    cluster.fill(0..2);
+    assert_refused(&cluster.send("s.a", "", "x"), 10077, "maximum messages");
+    let updated = cluster.update("S", json!({ "subjects": ["t"], "max_msgs": 3 }));
+    assert_has!(updated["config"], { "subjects": ["t"], "max_msgs": 3, "placement": null });
+    assert!(cluster.send_all(&[("s.a", "", "x")]).is_empty());
+    assert_has!(cluster.send("t", "", "2"), { "seq": 3 });
+
+    for (changes, code) in [
+        (json!({ "subjects": ["t..u"] }), 10052),
+        (json!({ "subjects": ["OTHER"] }), 10065),
+        (json!({ "subjects": [], "mirror": { "name": "OTHER" } }), 10055),
+    ] {
+        assert_refused(&cluster.try_update("S", changes), code, "");
+    }
+    assert_eq!(
+        cluster.call_at_once(&[("STREAM.UPDATE.S".to_owned(), json!({ "name": "T" }))]),
+        [10056]
+    );
+    assert_eq!(cluster.info("S")["config"], updated["config"]);
+    assert_eq!(cluster.content("S"), numbers(0..3));
+
+    let placed = cluster.update("S", json!({ "placement": { "cluster": "C" } }));
+    assert_has!(placed["config"], { "placement": { "cluster": "C" } });
+    assert_has!(cluster.update("S", json!({ "placement": {} }))["config"], { "placement": null });
+}
+
+#[test]
+fn the_meta_leader_refuses_invalid_configurations() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster
+        .add_stream(json!({ "name": "ONE", "sources": [{ "name": "DECOY" }, { "name": "TWO" }] }));
+    cluster.add_stream(json!({ "name": "DECOY", "sources": [{ "name": "MISSING" }] }));
+    cluster.add_stream(json!({ "name": "TWO", "sources": [{ "name": "T" }] }));
+    let own_api = json!({ "name": "S", "external": { "api": "$JS.API", "deliver": "here" } });
+    for (config, code, part) in [
+        (
+            json!({ "name": "T", "num_replicas": 3, "persist_mode": "async" }),
+            10052,
+            "on replicated streams",
+        ),
+        (
+            json!({ "name": "T", "allow_rollup_hdrs": true, "deny_purge": true }),
+            10052,
+            "purge permission",
+        ),
+        (json!({ "name": "T", "sources": [{ "name": "ONE" }] }), 10052, "detected cycle"),
+        (json!({ "name": "T", "mirror": own_api }), 10021, "must not overlap"),
+        (json!({ "name": "T", "sources": [own_api] }), 10021, "must not overlap"),
+        (json!({ "name": "usr/bin" }), 10128, ""),
+        (json!({ "name": "usr\\bin" }), 10128, ""),
+    ] {
+        assert_refused(&cluster.try_stream(config), code, part);
+    }
+    for (config, code) in [
+        (durable("a/b", json!({})), 10127),
+        (durable("a\\b", json!({})), 10127),
+        (durable("d", json!({ "deliver_subject": "d", "flow_control": true })), 10108),
+    ] {
+        assert_refused(&cluster.try_consumer("S", config), code, "");
+    }
+    cluster.add_consumer(json!({ "max_waiting": 10 }));
+    assert_refused(
+        &cluster.try_update("S.c", json!({ "max_waiting": 1 })),
+        10012,
+        "can not be updated",
+    );
+}
+
+#[test]
+fn sealed_and_append_only_streams_keep_their_messages() {
+    let mut cluster =
+        TestCluster::with_stream(json!({ "max_age": 600 * SECOND, "storage": "memory" }));
+    assert_refused(&cluster.try_stream(json!({ "name": "T", "sealed": true })), 10052, "sealed");
+    cluster.add_stream(json!({ "name": "AUDIT", "deny_delete": true, "deny_purge": true }));
+    cluster.fill(0..2);
+    cluster.send("AUDIT", "", "0");
+    assert_has!(cluster.update("S", json!({ "sealed": true }))["config"], {
+        "sealed": true, "max_age": 0, "discard": "new",
+        "deny_delete": true, "deny_purge": true, "allow_rollup_hdrs": false,
+    });
+    assert_refused(&cluster.send("s.a", "", "x"), 10109, "");
+    for (stream, undo, codes) in [
+        ("S", json!({ "sealed": false }), [10109, 10109]),
+        ("AUDIT", json!({ "deny_delete": false, "deny_purge": false }), [10057, 10110]),
+    ] {
+        assert_refused(&cluster.try_update(stream, undo), 10052, "");
+        assert_refused(
+            &cluster.call(&format!("STREAM.MSG.DELETE.{stream}"), json!({ "seq": 1 })),
+            codes[0],
+            "",
+        );
+        assert_refused(&cluster.call(&format!("STREAM.PURGE.{stream}"), Value::Null), codes[1], "");
+        assert_eq!(cluster.content(stream)[0], "0");
+        cluster.call_ok(&format!("STREAM.DELETE.{stream}"), Value::Null);
+    }
+}
+
+#[test]
+fn lists_have_the_state_that_each_leader_knows() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T" }));
+    cluster.fill(0..10);
+    let progress = [("a", 4, 2), ("b", 2, 0), ("c", 8, 6)];
+    for (name, delivered, acknowledged) in progress {
+        cluster.add_consumer(durable(name, json!({})));
+        for message in &cluster.fetch(name, delivered)[..acknowledged] {
+            cluster.ask(0, &text(&message.reply), "+ACK");
+        }
+    }
+    let list = cluster.call("CONSUMER.LIST.S", Value::Null);
+    for (n, (name, delivered, acknowledged)) in progress.into_iter().enumerate() {
+        assert_has!(list["consumers"][n], {
+            "name": name, "delivered": { "consumer_seq": delivered }, "ack_floor": { "consumer_seq": acknowledged },
+        });
+    }
+
+    // The stream's leader has only some of these.
+    for n in 0..7 {
+        cluster.add_consumer(durable(&format!("single{n}"), json!({ "num_replicas": 1 })));
+    }
+    assert_has!(cluster.info("S")["state"], { "consumer_count": 10 });
+    assert_has!(cluster.call("STREAM.LIST", json!({})), { "total": 2 });
+    let list = cluster.call("STREAM.LIST", json!({ "subject": "s.x" }));
+    assert_eq!(list["streams"].as_array().map(Vec::len), Some(1));
+    assert_has!(list["streams"][0], { "config": { "name": "S" }, "state": { "consumer_count": 10 } });
+}
+
+#[test]
+fn account_info_is_answered_once_and_counts_the_requests_of_all_servers() {
+    let mut cluster = TestCluster::new(3);
+    for (name, replicas) in [("A", 1), ("B", 2), ("C", 3)] {
+        cluster.add_stream(json!({ "name": name, "num_replicas": replicas }));
+        assert_eq!(error_code(&cluster.try_consumer(name, ephemeral())), 0);
+        assert_refused(&cluster.info(&format!("{name}.missing")), 10014, "");
+    }
+    assert_refused(&cluster.info("MISSING"), 10059, "");
+    assert_eq!(cluster.call_at_once(&[("INFO".to_owned(), Value::Null)]), [0]);
+    let info = cluster.call("INFO", Value::Null);
+    assert_has!(info, { "streams": 3, "consumers": 3, "api": { "total": 11, "errors": 4 } });
+    assert_refused(&cluster.call_as_system("INFO", Value::Null), 10039, "");
+}
+
+#[test]
+fn all_who_create_the_same_consumer_at_once_succeed() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    let config = durable("c", json!({ "deliver_subject": "d", "deliver_group": "q" }));
+    let request =
+        ("CONSUMER.CREATE.S.c".to_owned(), json!({ "stream_name": "S", "config": config }));
+    for _ in 0..2 {
+        assert_eq!(cluster.call_at_once(&vec![request.clone(); 10]), [0; 10]);
+    }
+    assert_eq!(cluster.settled("S.c"), [0, 1, 2]);
+    assert_eq!(cluster.meta_shard(0).meta_report(cluster.now).expect("a report").ha_assets, 3);
+}
+
+#[test]
+fn a_consumer_may_have_fewer_replicas_than_its_stream_and_live_in_memory() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    assert_refused(
+        &cluster.try_consumer("S", durable("c", json!({ "num_replicas": 5 }))),
+        10126,
+        "",
+    );
+    cluster.add_consumer(json!({ "num_replicas": 1 }));
+    assert_has!(cluster.add_consumer(ephemeral())["cluster"], { "replicas": null });
+    let in_memory = cluster.add_consumer(durable("m", json!({ "mem_storage": true })));
+    assert_eq!(["S.c", "S.e", "S.m"].map(|consumer| cluster.settled(consumer).len()), [1, 1, 3]);
+    let group = in_memory["cluster"]["raft_group"].as_str().expect("a name");
+    assert!(group.starts_with("C-R3M-"), "{group}");
+    for path in [format!("/js/$SYS/_js_/{group}/msgs"), "/js/A/streams/S/obs/m/o.dat".to_owned()] {
+        assert!(!cluster.disk(0).exists(Path::new(&path)), "{path}");
+    }
+    for (name, left) in [("c", 2), ("m", 1)] {
+        cluster.call_ok(&format!("CONSUMER.DELETE.S.{name}"), Value::Null);
+        assert_has!(cluster.info("S")["state"], { "consumer_count": left });
+    }
+}
+
+#[test]
+fn an_update_of_a_replicated_consumer_takes_effect_at_once() {
+    let mut cluster = TestCluster::new(5);
+    cluster.add_stream(json!({ "num_replicas": 2 }));
+    cluster.fill(0..20);
+    cluster.add_consumer(
+        json!({ "deliver_subject": "first", "max_ack_pending": 5, "ack_wait": 60 * SECOND }),
+    );
+    cluster.update("S.c", json!({ "deliver_subject": "second", "description": "moved" }));
+    let inbox = cluster.subscribe(0, "second");
+    for (changes, delivered) in [
+        (json!({ "rate_limit_bps": 0 }), 0..5),
+        (json!({ "max_ack_pending": 8 }), 5..8),
+        (json!({ "ack_wait": 2 * SECOND }), 0..5),
+    ] {
+        cluster.update("S.c", changes);
+        cluster.seconds(1);
+        assert_eq!(payloads(&cluster.take(inbox))[..delivered.len()], numbers(delivered));
+    }
+    cluster.update("S.c", json!({ "rate_limit_bps": 8_192 }));
+    for changes in [
+        json!({ "deliver_policy": "last" }),
+        json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 22 }),
+        json!({ "deliver_policy": "by_start_time", "opt_start_time": "2020-01-01T00:00:00Z" }),
+        json!({ "ack_policy": "all" }),
+        json!({ "replay_policy": "original" }),
+        json!({ "idle_heartbeat": SECOND }),
+        json!({ "idle_heartbeat": SECOND, "flow_control": true }),
+    ] {
+        assert_refused(&cluster.try_update("S.c", changes), 10012, "can not be updated");
+    }
+}
+
+/// The kinds of the advisories that came, sorted: `STREAM.CREATED`.
+fn advisories(cluster: &mut TestCluster, inbox: usize) -> Vec<String> {
+    cluster.seconds(1);
+    let kind = |subject: &str| subject.split('.').skip(3).take(2).collect::<Vec<_>>().join(".");
+    let mut kinds: Vec<String> =
+        cluster.take_routed(inbox).iter().map(|(subject, _)| kind(subject)).collect();
+    kinds.sort();
+    kinds
+}
+
+#[test]
+fn each_step_in_the_life_of_a_stream_has_one_advisory() {
+    for replicas in [1, 3] {
+        let mut cluster = TestCluster::new(3);
+        let inbox = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.*.S");
+        let created = &["STREAM.CREATED", "STREAM.LEADER_ELECTED"][..replicas.min(2)];
+        cluster.add_stream(json!({ "num_replicas": replicas }));
+        assert_eq!(advisories(&mut cluster, inbox), created);
+        cluster.update("S", json!({ "max_msgs": 1_000 }));
+        assert_eq!(advisories(&mut cluster, inbox), ["STREAM.UPDATED"]);
+        let (backup, chunks) = super::features::back_up(&mut cluster);
+        assert_eq!(
+            advisories(&mut cluster, inbox),
+            ["STREAM.SNAPSHOT_COMPLETE", "STREAM.SNAPSHOT_CREATE"]
+        );
+        cluster.call_ok("STREAM.DELETE.S", Value::Null);
+        assert_eq!(advisories(&mut cluster, inbox), ["STREAM.DELETED"]);
+        super::features::restore(&mut cluster, &backup["config"], &chunks);
+        let restored = [created, &["STREAM.RESTORE_COMPLETE", "STREAM.RESTORE_CREATE"]].concat();
+        assert_eq!(advisories(&mut cluster, inbox), restored);
+    }
+}
+
+#[test]
+fn a_backup_is_restored_with_other_subjects_storage_or_replicas() {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
+    cluster.fill(0..10);
+    let (_, chunks) = super::features::back_up(&mut cluster);
+    for (storage, replicas) in [("file", 2), ("memory", 2), ("memory", 3)] {
+        cluster.call_ok("STREAM.DELETE.S", Value::Null);
+        let config =
+            json!({ "name": "S", "subjects": ["t"], "storage": storage, "num_replicas": replicas });
+        assert_has!(super::features::restore(&mut cluster, &config, &chunks), { "config": config });
+        assert_eq!(cluster.settled("S").len(), replicas);
+        assert_has!(cluster.send("t", "", "10"), { "seq": 11 });
+        assert_eq!(cluster.content("S"), numbers(0..11));
+    }
+}
+
+/// Deletions and purges once had no audit advisory in a cluster.
+#[test]
+fn each_request_is_audited_and_restarts_repeat_no_advisory() {
+    let mut cluster = TestCluster::new(3);
+    let inbox = cluster.subscribe(0, "$JS.EVENT.ADVISORY.>");
+    let without_elections = |cluster: &mut TestCluster| {
+        let mut kinds = advisories(cluster, inbox);
+        kinds.retain(|kind| !kind.ends_with("LEADER_ELECTED"));
+        kinds
+    };
+    cluster.add_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T", "num_replicas": 1 }));
+    cluster.add_consumer(json!({}));
+    cluster.add_consumer(durable("single", json!({ "num_replicas": 1 })));
+    let created = ["CONSUMER.CREATED", "CONSUMER.CREATED", "STREAM.CREATED", "STREAM.CREATED"];
+    assert_eq!(without_elections(&mut cluster), [["API"; 4], created].concat());
+    for server in [0, 1, 2, 0, 1, 2] {
+        cluster.kill(server, false);
+        cluster.start(server);
+        cluster.seconds(6);
+    }
+    assert_eq!(without_elections(&mut cluster), [""; 0]);
+    cluster.fill(0..1);
+    cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 1 }));
+    cluster.call_ok("STREAM.PURGE.S", Value::Null);
+    assert_eq!(without_elections(&mut cluster), ["API"; 2]);
+    cluster.call_ok("CONSUMER.DELETE.S.single", Value::Null);
+    assert_eq!(without_elections(&mut cluster), ["API", "CONSUMER.DELETED"]);
+    cluster.call_ok("STREAM.DELETE.S", Value::Null);
+    assert_eq!(without_elections(&mut cluster), ["API", "CONSUMER.DELETED", "STREAM.DELETED"]);
+}
+
+#[test]
+fn purging_an_account_deletes_its_files_for_good() {
+    let mut cluster = TestCluster::new(3);
+    let directories = |cluster: &TestCluster| -> usize {
+        let names = |server, dir| cluster.disk(server).list(Path::new(dir)).unwrap_or_default();
+        let logs =
+            (0..3).flat_map(|n| names(n, "/js/$SYS/_js_")).filter(|log| log.name.contains("-R"));
+        logs.chain((0..3).flat_map(|n| names(n, "/js/A/streams"))).count()
+    };
+    for is_account_gone in [false, true] {
+        cluster.add_stream(json!({}));
+        cluster.add_stream(json!({ "name": "T", "num_replicas": 1 }));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..10);
+        if is_account_gone {
+            cluster.profiles.iter_mut().for_each(|profile| profile.limits = None);
+        }
+        cluster.restart_all(false);
+        assert_eq!(directories(&cluster), 6 + 4);
+        assert_has!(cluster.call_as_system("ACCOUNT.PURGE.A", Value::Null), { "initiated": true });
+        cluster.seconds(2);
+        assert_eq!(directories(&cluster), 0, "{}", cluster.log());
+        cluster.restart_all(false);
+        assert_eq!(directories(&cluster), 0);
+    }
+}

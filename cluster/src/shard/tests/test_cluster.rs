@@ -1,0 +1,941 @@
+//! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what they say
+//! to each other. Time goes on only when told, and when nothing else is left to do.
+
+mod probes;
+mod topology;
+
+pub(super) use topology::Profile;
+
+use super::transit::{Pending, Transit};
+use crate::shard::exchange::META_SHARD;
+use crate::shard::groups::LARGE_RECORD_BYTES;
+use crate::shard::{ServerShard, Settings, Shared};
+use bytes::Bytes;
+use jetstream::disk::{Disk, SimDisk};
+use jetstream::shard::{
+    AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Requester,
+    Shard, Target,
+};
+use jetstream::store::RandomSource;
+use jetstream::util::random::Random;
+use jetstream::util::time::Timestamp;
+use serde_json::{Value, json};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use sublist::subject::match_literal;
+
+const SYSTEM: &str = "$SYS";
+const ACCOUNT: &str = "A";
+/// The subjects that a Go server does not subscribe to.
+const OWN_PROTOCOLS: [&str; 4] = ["$JSC.KNOWS.", "$JSC.PULLS.", "$JSC.REPAIR.", "$JSC.STORED."];
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum To {
+    /// A shard, with its client and the purpose of the subscription.
+    Engine(usize, ClientId, Target),
+    Client(usize),
+}
+
+impl To {
+    fn is(self, shard: usize, target: Target) -> bool {
+        matches!(self, To::Engine(own_shard, _, own) if (own_shard, own) == (shard, target))
+    }
+}
+
+struct Subscription {
+    server: usize,
+    account: String,
+    subject: String,
+    queue: Option<String>,
+    to: To,
+    /// The length of the subject before its first wildcard.
+    literal: usize,
+}
+
+impl Subscription {
+    fn may_match(&self, subject: &str) -> bool {
+        subject.as_bytes().get(..self.literal) == self.subject.as_bytes().get(..self.literal)
+    }
+}
+
+fn literal_length(subject: &str) -> usize {
+    subject.find(['*', '>']).unwrap_or(subject.len())
+}
+
+#[derive(Clone)]
+pub(super) struct Sent {
+    server: usize,
+    /// The shard and its client; `None` for a client of the server.
+    from: Option<(usize, ClientId)>,
+    account: String,
+    /// The subject by which it is routed.
+    to: String,
+    message: Incoming,
+}
+
+#[derive(Default)]
+struct Router {
+    /// Every turn is over at once, as on a server that is overloaded.
+    has_short_turns: bool,
+    /// Large RAFT messages that steps have sent without a job.
+    large_copies: usize,
+    /// Those that jobs have encoded.
+    large_shares: usize,
+    subscriptions: Vec<Subscription>,
+    queue: VecDeque<Sent>,
+    arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
+    /// Where consumers deliver, and whether they know of somebody there.
+    watched: BTreeMap<(usize, usize, u64), (String, String, bool)>,
+    log: Vec<String>,
+    cx: usize,
+    /// Servers that nobody reaches.
+    cut_off: Vec<usize>,
+    /// Parts of subjects that are lost on their way to one server, or to all.
+    dropped: Vec<(String, Option<usize>)>,
+    /// For each server, the other clusters by their distance.
+    nearest: BTreeMap<usize, Vec<String>>,
+    transit: Transit<(To, Sent)>,
+}
+
+impl Router {
+    fn reaches(&self, from: usize, to: usize) -> bool {
+        let is_cut = self.transit.cuts.contains(&(from.min(to), from.max(to)));
+        from == to || !(is_cut || self.cut_off.contains(&from) || self.cut_off.contains(&to))
+    }
+
+    /// Who gets a message: all plain subscriptions, and one of each queue group.
+    fn receivers(&mut self, sent: &Sent) -> Vec<(usize, To)> {
+        self.cx += 1;
+        let mut plain = Vec::new();
+        let mut groups: BTreeMap<&str, Vec<(usize, To)>> = BTreeMap::new();
+        for s in &self.subscriptions {
+            if !s.may_match(&sent.to) {
+                continue;
+            }
+            let is_api = matches!(s.to, To::Engine(.., Target::Api)) && s.account != SYSTEM;
+            // The API is one client on all shards.
+            let is_own = matches!((s.to, sent.from), (To::Engine(shard, id, _), Some((other, from)))
+                if id == from && (shard == other || id == ClientId::API));
+            let is_dropped = |(part, to): &(String, Option<usize>)| {
+                sent.to.contains(part)
+                    && to.is_none_or(|to| to == s.server && matches!(s.to, To::Engine(..)))
+            };
+            if s.account != sent.account
+                || self.dropped.iter().any(is_dropped)
+                || !match_literal(sent.to.as_bytes(), s.subject.as_bytes())
+                || !self.reaches(sent.server, s.server)
+                || (is_api && (s.server != sent.server || sent.to.contains("MSG.NEXT")))
+                || (is_own && s.server == sent.server)
+            {
+                continue;
+            }
+            match &s.queue {
+                None => plain.push((s.server, s.to)),
+                Some(queue) => groups.entry(queue).or_default().push((s.server, s.to)),
+            }
+        }
+        plain.extend(groups.values().map(|members| members[self.cx % members.len()]));
+        plain
+    }
+}
+
+/// The router, as one shard sees it.
+struct Port<'a> {
+    router: &'a mut Router,
+    server: usize,
+    shard: usize,
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+impl Port<'_> {
+    fn queue(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
+        let replica = Bytes::copy_from_slice;
+        let incoming = Incoming {
+            subject: replica(message.subject),
+            reply: replica(message.reply),
+            header: replica(message.header),
+            payload: replica(message.payload),
+        };
+        let is_seen = self.has_interest(account, message.to);
+        self.router.queue.push_back(Sent {
+            server: self.server,
+            from: Some((self.shard, from)),
+            account: account.to_owned(),
+            to: text(message.to),
+            message: incoming,
+        });
+        is_seen
+    }
+}
+
+impl Host for Port<'_> {
+    fn is_turn_over(&self) -> bool {
+        self.router.has_short_turns
+    }
+
+    fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
+        if message.to.starts_with(b"$NRG.") && message.payload.len() >= LARGE_RECORD_BYTES {
+            self.router.large_copies += 1;
+        }
+        self.queue(account, from, message)
+    }
+
+    fn send_shared(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &[u8],
+        reply: &[u8],
+        payload_crlf: &Bytes,
+    ) -> bool {
+        let payload = payload_crlf.strip_suffix(b"\r\n").expect("a line end");
+        self.router.large_shares += 1;
+        self.queue(account, from, Outgoing { reply, ..Outgoing::plain(subject, payload) })
+    }
+
+    fn send_system(&mut self, subject: &str, payload: &[u8]) {
+        self.send(SYSTEM, ClientId(u64::MAX), Outgoing::plain(subject.as_bytes(), payload));
+    }
+
+    fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
+        let subject_text = String::from_utf8_lossy(subject);
+        self.router.subscriptions.iter().any(|s| {
+            s.may_match(&subject_text)
+                && s.account == account
+                && self.router.reaches(self.server, s.server)
+                && match_literal(subject, s.subject.as_bytes())
+        })
+    }
+
+    fn subscribe(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &str,
+        queue: Option<&str>,
+        target: Target,
+    ) {
+        if target == Target::Api && self.shard != META_SHARD {
+            return;
+        }
+        self.router.subscriptions.push(Subscription {
+            server: self.server,
+            account: account.to_owned(),
+            subject: subject.to_owned(),
+            queue: queue.map(str::to_owned),
+            to: To::Engine(self.shard, from, target),
+            literal: literal_length(subject),
+        });
+    }
+
+    fn unsubscribe(&mut self, account: &str, subject: &str, target: Target) {
+        let (server, shard) = (self.server, self.shard);
+        self.router.subscriptions.retain(|s| {
+            s.server != server
+                || s.account != account
+                || s.subject != subject
+                || !s.to.is(shard, target)
+        });
+    }
+
+    fn unsubscribe_all(&mut self, target: Target) {
+        let (server, shard) = (self.server, self.shard);
+        self.router.subscriptions.retain(|s| s.server != server || !s.to.is(shard, target));
+    }
+
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool {
+        self.router.watched.remove(&(self.server, self.shard, id));
+        let Some(Delivery { subject, .. }) = delivery else { return false };
+        let known = self.has_interest(account, subject.as_bytes());
+        let watched = (account.to_owned(), subject.to_owned(), known);
+        self.router.watched.insert((self.server, self.shard, id), watched);
+        known
+    }
+
+    fn nearest_clusters(&self) -> Vec<String> {
+        self.router.nearest.get(&self.server).cloned().unwrap_or_default()
+    }
+
+    fn log(&mut self, _: Level, text: &str) {
+        self.router.log.push(format!("[{}] {text}", self.server));
+    }
+}
+
+struct Numbers(Random);
+
+impl RandomSource for Numbers {
+    fn fill(&mut self, buffer: &mut [u8]) {
+        buffer.iter_mut().for_each(|byte| *byte = self.0.next() as u8);
+    }
+}
+
+/// A client of the account.
+struct Client;
+
+impl Requester for Client {
+    fn info(&self) -> Value {
+        json!({ "acc": ACCOUNT, "server": "s" })
+    }
+}
+
+pub(super) struct TestCluster {
+    /// The shards of each server; none while it does not run.
+    members: Vec<Vec<ServerShard>>,
+    /// The shards that have had input since their last pass, by server and number.
+    woken: BTreeSet<(usize, usize)>,
+    disks: Vec<SimDisk>,
+    /// Syncs that shards have waited for, other than at a server's start and stop.
+    pub syncs_in_steps: u64,
+    /// No server has crashed, and no test has tampered with a disk. Until then, no shard may wait for a sync.
+    is_healthy: Cell<bool>,
+    router: Router,
+    pub now: Timestamp,
+    clients: usize,
+    starts: u64,
+    told: Timestamp,
+    /// The servers that claim version 2.14 in their statistics.
+    pub old_servers: Vec<usize>,
+    /// A server whose streams start jobs only in [`TestCluster::run_one_job`].
+    pub saturated: Option<usize>,
+    /// The timers and thresholds of all servers.
+    settings: Settings,
+    /// What differs between them. A change takes effect at the next start; one of tags with the next statistics.
+    pub profiles: Vec<Profile>,
+}
+
+fn name(server: usize) -> String {
+    format!("s{server}")
+}
+
+impl TestCluster {
+    /// So many servers, with their leader.
+    pub fn new(servers: usize) -> TestCluster {
+        TestCluster::with(servers, Settings::default(), 0)
+    }
+
+    /// The same with other timers and thresholds. `seed` decides what is left to chance.
+    pub fn with(servers: usize, settings: Settings, seed: u64) -> TestCluster {
+        TestCluster::of(vec![Profile::default(); servers], settings, seed)
+    }
+
+    /// The same with one server for each profile.
+    pub fn of(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
+        let servers = profiles.len();
+        let now = Timestamp::from_seconds(1_700_000_000);
+        let mut cluster = TestCluster {
+            members: (0..servers).map(|_| Vec::new()).collect(),
+            disks: (0..servers).map(|n| SimDisk::new(seed + n as u64)).collect(),
+            syncs_in_steps: 0,
+            is_healthy: Cell::new(true),
+            woken: BTreeSet::new(),
+            router: Router::default(),
+            now,
+            clients: 0,
+            starts: seed,
+            old_servers: Vec::new(),
+            saturated: None,
+            settings,
+            profiles,
+            told: now,
+        };
+        (0..servers).for_each(|server| cluster.start(server));
+        cluster.notify();
+        cluster.wait_until("a meta leader", |cluster| cluster.meta_leader().is_some());
+        cluster.run_for(Duration::from_secs(2));
+        cluster
+    }
+
+    pub fn start(&mut self, server: usize) {
+        self.allowing_syncs(|cluster| cluster.boot(server));
+    }
+
+    /// Runs what the real server does outside a shard's steps, or when no client waits.
+    pub fn allowing_syncs(&mut self, run: impl FnOnce(&mut TestCluster)) {
+        let (syncs, is_healthy) = (self.syncs_in_steps, self.is_healthy.replace(false));
+        run(self);
+        self.syncs_in_steps = syncs;
+        self.is_healthy.set(is_healthy);
+    }
+
+    fn boot(&mut self, server: usize) {
+        self.starts += 1;
+        let seed = self.starts;
+        let profile = self.profiles[server].clone();
+        self.router.nearest.insert(server, profile.nearest.clone());
+        let mut settings =
+            jetstream::shard::Settings::new("/js", profile.max_memory, profile.max_store);
+        settings.server_name = name(server);
+        settings.cluster = profile.cluster.clone();
+        settings.clustered = Some(SYSTEM.into());
+        (profile.configure)(&mut settings);
+        let disk: jetstream::disk::SharedDisk = Arc::new(self.disks[server].clone());
+        let secrets: jetstream::shard::Secrets =
+            Arc::new(move || Box::new(Numbers(Random::new(seed))));
+        if jetstream::disk::sync_store_dir(disk.as_ref(), &settings.store_dir).is_err() {
+            return self.kill(server, false);
+        }
+        let engines = Shard::shards(profile.shards, &settings, &disk, &secrets, seed);
+        self.members[server] = engines.into_iter().map(ServerShard::alone).collect();
+        for (name, limits, is_system) in
+            [(SYSTEM, None, true), (ACCOUNT, profile.account_limits(), false)]
+        {
+            let name = name.to_owned();
+            self.set_account(
+                server,
+                &AccountSpec {
+                    name,
+                    limits,
+                    is_system,
+                    asks_elsewhere: false,
+                    owns_cluster_traffic: profile.owns_cluster_traffic,
+                },
+            );
+        }
+        let settings = Settings {
+            server_name: name(server),
+            server_id: format!("ID{server}"),
+            version: "2.15.0".to_owned(),
+            tags: profile.all_tags(server),
+            cluster: profile.cluster,
+            system_account: SYSTEM.to_owned(),
+            expected_servers: match self.settings.expected_servers {
+                0 => self.members.len() as u32,
+                expected => expected,
+            },
+            ..self.settings.clone()
+        };
+        let shared = self.drive(server, META_SHARD, |engine, now, port| {
+            Shared::open(engine, &settings, now, port)
+        });
+        if self.disks[server].is_crashed() {
+            return self.kill(server, false);
+        }
+        let (shared, mut seeds) = (shared.expect("the disk works"), Random::new(seed));
+        self.drive_all(server, |member, now, out| {
+            member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, out);
+        });
+        if profile.is_like_go {
+            let is_ours =
+                |subject: &str| OWN_PROTOCOLS.iter().any(|prefix| subject.starts_with(prefix));
+            self.router.subscriptions.retain(|s| s.server != server || !is_ours(&s.subject));
+        }
+        // Servers tell of themselves when they start.
+        self.told = Timestamp::from_seconds(0);
+    }
+
+    /// Adds an account to a server, if it runs, or changes it.
+    fn set_account(&mut self, server: usize, facts: &AccountSpec) {
+        self.drive_all(server, |member, now, out| {
+            if member.shard().index == META_SHARD {
+                member.admit_account(facts).expect("there is room");
+            }
+            member.apply_account(facts.clone(), true, now, out);
+            member.accounts_changed(now, out);
+        });
+    }
+
+    /// Ends a server without a word. What it had not synced is there, unless the power went.
+    pub fn kill(&mut self, server: usize, power: bool) {
+        self.is_healthy.set(false);
+        self.members[server].clear();
+        self.woken.retain(|(other, _)| *other != server);
+        self.router.transit.take_all(server);
+        self.router.subscriptions.retain(|s| s.server != server || matches!(s.to, To::Client(_)));
+        self.router.watched.retain(|(other, ..), _| *other != server);
+        if power {
+            self.disks[server].power_loss();
+        }
+    }
+
+    /// Shuts a server down gracefully.
+    pub fn stop(&mut self, server: usize) {
+        for pending in self.router.transit.take_all(server) {
+            let (shard, work) = match pending {
+                Pending::Message(_) | Pending::Order(..) => continue,
+                Pending::Done(shard, work) => (shard, work),
+                Pending::Job(shard, mut work) => {
+                    work.run();
+                    (shard, work)
+                }
+            };
+            self.drive(server, shard, |member, now, port| member.finish(work, now, port));
+        }
+        self.allowing_syncs(|cluster| {
+            cluster.drive_all(server, |member, now, out| {
+                member.commit(now, out);
+                member.stop(now, out);
+            });
+            cluster.kill(server, false);
+        });
+    }
+
+    /// Ends a server, and gives it an empty disk.
+    pub fn wipe(&mut self, server: usize) {
+        self.kill(server, false);
+        self.disks[server] = SimDisk::new(self.starts);
+    }
+
+    pub fn servers(&self) -> usize {
+        self.members.len()
+    }
+
+    pub fn runs(&self, server: usize) -> bool {
+        !self.members[server].is_empty()
+    }
+
+    /// Whether a server runs and is not cut off.
+    pub fn is_reachable(&self, server: usize) -> bool {
+        self.runs(server) && !self.router.cut_off.contains(&server)
+    }
+
+    /// The shards of a server, the meta shard first; none if it does not run.
+    pub fn shards(&self, server: usize) -> &[ServerShard] {
+        &self.members[server]
+    }
+
+    pub fn meta_shard(&self, server: usize) -> &ServerShard {
+        self.members[server].get(META_SHARD).expect("it runs")
+    }
+
+    /// The number of the shard that would hold a stream.
+    pub fn holder(&self, server: usize, stream: &str) -> usize {
+        self.meta_shard(server).shard().holder_of(ACCOUNT, stream)
+    }
+
+    /// The shard of the stream `S`. By default it is the only one with streams.
+    pub fn running(&self, server: usize) -> &ServerShard {
+        &self.members[server][self.holder(server, "S")]
+    }
+
+    /// Calls a shard.
+    fn drive<T>(
+        &mut self,
+        server: usize,
+        shard: usize,
+        call: impl FnOnce(&mut ServerShard, Timestamp, &mut Port<'_>) -> T,
+    ) -> T {
+        self.woken.insert((server, shard));
+        let member = self.members[server].get_mut(shard).expect("it runs");
+        let before = self.disks[server].sync_counts();
+        let result = call(member, self.now, &mut Port { router: &mut self.router, server, shard });
+        let after = self.disks[server].sync_counts();
+        let syncs = (after.files - before.files) + (after.directories - before.directories);
+        member.debug_check();
+        // These wait for the disk: the meta shard's removal of orphaned logs, and leaving the cluster's JetStream.
+        let is_excused = || {
+            (shard == META_SHARD && self.disks[server].exists("/js/.orphans".as_ref()))
+                || self.meta_shard(server).disabled_reason().is_some()
+        };
+        let is_fine = syncs == 0 || !self.is_healthy.get() || is_excused();
+        assert!(is_fine, "a shard has waited for {syncs} syncs");
+        self.syncs_in_steps += syncs;
+        result
+    }
+
+    /// Calls all shards of a server, if it runs.
+    pub fn drive_all(
+        &mut self,
+        server: usize,
+        mut call: impl FnMut(&mut ServerShard, Timestamp, &mut dyn Host),
+    ) {
+        for shard in 0..self.members[server].len() {
+            self.drive(server, shard, |member, now, port| call(member, now, port));
+        }
+    }
+
+    pub fn disk(&self, server: usize) -> &SimDisk {
+        self.is_healthy.set(false);
+        &self.disks[server]
+    }
+
+    pub fn transit(&mut self) -> &mut Transit<(To, Sent)> {
+        &mut self.router.transit
+    }
+
+    /// Adds a line to the log.
+    pub fn record(&mut self, text: &str) {
+        self.router.log.push(format!("== {} {text}", self.now));
+    }
+
+    /// The payloads of a stream by sequence, if all its replicas hold the same messages and wait for nothing.
+    pub fn common_content(&mut self, stream: &str) -> Result<BTreeMap<u64, String>, String> {
+        let mut replicas = Vec::new();
+        for (server, shards) in self.members.iter_mut().enumerate() {
+            let Some(member) =
+                shards.iter_mut().find(|member| member.shard().holds(ACCOUNT, stream))
+            else {
+                continue;
+            };
+            let Some(replica) = member.hosted(ACCOUNT, stream).and_then(|id| member.replica(id))
+            else {
+                continue;
+            };
+            if !replica.replica_status().is_current {
+                return Err(format!("{stream} is not current on {server}"));
+            }
+            let (mut messages, mut next) = (Vec::new(), 1.into());
+            let all = jetstream::store::filter::SubjectFilter::All;
+            while let Some(message) =
+                replica.store().load_next(&all, next).map_err(|e| e.to_string())?.found()
+            {
+                next = message.sequence().next();
+                messages.push((
+                    message.sequence().get(),
+                    message.timestamp(),
+                    text(message.subject()),
+                    text(message.payload()),
+                ));
+            }
+            replicas.push((
+                server,
+                replica.config().num_replicas,
+                replica.last_sequence(),
+                messages,
+            ));
+        }
+        let (first, wanted, last, messages) =
+            replicas.first().ok_or(format!("{stream} is nowhere"))?;
+        if let Some((server, _, end, other)) =
+            replicas.iter().find(|other| (other.2, &other.3) != (*last, messages))
+        {
+            let differing = messages.iter().zip(other).find(|(a, b)| a != b);
+            let counts = (messages.len(), other.len());
+            return Err(format!(
+                "{stream} differs on {first} and {server}: last {last} and {end}, {counts:?}, {differing:?}"
+            ));
+        }
+        if replicas.len() as i64 != *wanted {
+            return Err(format!("{stream} has {} replicas", replicas.len()));
+        }
+        Ok(messages.iter().map(|(sequence, .., payload)| (*sequence, payload.clone())).collect())
+    }
+
+    /// Nobody reaches the server, and it reaches nobody.
+    pub fn cut_off(&mut self, server: usize, is_cut_off: bool) {
+        self.router.cut_off.retain(|other| *other != server);
+        if is_cut_off {
+            self.router.cut_off.push(server);
+        }
+    }
+
+    /// As [`TestCluster::running`].
+    pub fn member(&mut self, server: usize) -> &mut ServerShard {
+        let shard = self.holder(server, "S");
+        self.woken.insert((server, shard));
+        &mut self.members[server][shard]
+    }
+
+    /// Whether the server delivers for a consumer.
+    pub fn leads_consumer(&self, server: usize) -> bool {
+        let mut shards = self.members[server].iter().flat_map(|member| &member.cluster);
+        shards.any(|c| c.consumers.values().any(|replica| replica.leads.is_some()))
+    }
+
+    pub fn meta_leader(&self) -> Option<usize> {
+        let leads = |shards: &[ServerShard]| {
+            shards.first().and_then(ServerShard::meta_shard).is_some_and(|c| c.meta.leads.is_some())
+        };
+        let mut leaders = (0..self.members.len()).filter(|at| leads(&self.members[*at]));
+        leaders.find(|at| !self.router.cut_off.contains(at))
+    }
+
+    /// Servers publish their statistics.
+    fn notify(&mut self) {
+        self.told = self.now;
+        for server in (0..self.members.len()).filter(|at| !self.members[*at].is_empty()) {
+            let profile = &self.profiles[server];
+            let version = if self.old_servers.contains(&server) { "2.14.5" } else { "2.15.0" };
+            let statistics = json!({
+                "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
+                            "ver": version, "flags": profile.flags, "tags": profile.all_tags(server) },
+                "statsz": { "jetstream": {
+                    "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
+                    "stats": { "memory": 0, "storage": 0 } } },
+            });
+            let subject = format!("$SYS.SERVER.ID{server}.STATSZ");
+            let mut port = Port { router: &mut self.router, server, shard: META_SHARD };
+            port.send_system(&subject, statistics.to_string().as_bytes());
+        }
+    }
+
+    /// Does everything there is to do now.
+    fn settle(&mut self) {
+        self.settle_until(|_| false);
+    }
+
+    /// How many large RAFT messages steps have sent without a job.
+    pub fn large_copies(&self) -> usize {
+        self.router.large_copies
+    }
+
+    /// How many large RAFT messages were sent after a job had encoded them.
+    pub fn large_shares(&self) -> usize {
+        self.router.large_shares
+    }
+
+    /// From now on every turn is over at once.
+    pub fn shorten_turns(&mut self) {
+        self.router.has_short_turns = true;
+    }
+
+    /// Like [`TestCluster::settle`], but stops between two rounds of passes once `is_so`.
+    pub fn settle_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
+        while !is_so(self) && self.run_round() {}
+    }
+
+    /// Like [`TestCluster::settle_until`], but lets time go on, for a minute at most.
+    pub fn run_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
+        for _ in 0..60_000 {
+            self.settle_until(&is_so);
+            if is_so(self) {
+                return;
+            }
+            self.now = self.now.saturating_add(Duration::from_millis(1));
+            self.tick();
+        }
+        panic!("waited in vain\n{}", self.log());
+    }
+
+    /// Delivers what was sent, and gives each shard a pass. Returns whether there was anything to do.
+    pub fn run_round(&mut self) -> bool {
+        let mut is_busy = self.deliver_queued();
+        while let Some((server, pending)) = self.router.transit.take_due(self.now) {
+            is_busy = true;
+            self.advance(server, pending);
+        }
+        self.send_interest();
+        for (server, shard) in self.woken.clone() {
+            if self.pass(server, shard) {
+                is_busy = true;
+            } else {
+                self.woken.remove(&(server, shard));
+            }
+        }
+        is_busy || !self.router.queue.is_empty()
+    }
+
+    /// Delivers what was sent. Returns whether there was anything.
+    pub fn deliver_queued(&mut self) -> bool {
+        let has_any = !self.router.queue.is_empty();
+        while let Some(sent) = self.router.queue.pop_front() {
+            for (server, to) in self.router.receivers(&sent) {
+                // Each account has its connection, and RAFT's inboxes may be on another one than its subjects.
+                let kind = if sent.account == SYSTEM {
+                    1 + sent.to.starts_with("$NRG.CR") as usize
+                } else {
+                    0
+                };
+                let ends = (sent.server, server);
+                if let Some((to, sent)) =
+                    self.router.transit.send(ends, kind, (to, sent.clone()), self.now)
+                {
+                    self.arrive(server, to, sent);
+                }
+            }
+        }
+        has_any
+    }
+
+    /// Lets a shard do what follows from its input. Returns whether there was anything.
+    fn pass(&mut self, server: usize, shard: usize) -> bool {
+        let mut is_busy = false;
+        self.drive(server, shard, |member, now, port| member.start_commit(now, port));
+        while (self.saturated != Some(server) || shard == META_SHARD)
+            && let Some(work) = self.members[server][shard].next_job(self.now)
+        {
+            is_busy = true;
+            if let Some(job) =
+                self.router.transit.defer(server, Pending::Job(shard, work), self.now)
+            {
+                self.advance(server, job);
+            }
+        }
+        for _ in 0..100 {
+            if !self.members[server][shard].has_work() {
+                break;
+            }
+            is_busy = true;
+            self.drive(server, shard, |member, now, port| member.work(now, port));
+        }
+        for (to, message) in self.members[server][shard].take_shard_messages() {
+            is_busy = true;
+            self.drive(server, to, |member, now, port| member.shard_message(message, now, port));
+        }
+        for (to, command) in self.members[server][shard].take_commands() {
+            is_busy = true;
+            if let Some(command) = self.router.transit.command(server, to, command, self.now) {
+                self.advance(server, Pending::Order(to, command));
+            }
+        }
+        is_busy
+    }
+
+    fn arrive(&mut self, server: usize, to: To, sent: Sent) {
+        match to {
+            To::Client(id) => {
+                self.router.arrived.entry(id).or_default().push_back((sent.to, sent.message))
+            }
+            To::Engine(shard, _, target) if shard < self.members[server].len() => {
+                let sender: &dyn Requester =
+                    if sent.from.is_none() { &Client } else { &NoRequester };
+                self.drive(server, shard, |member, now, port| {
+                    member.received(target, &sent.account, sent.message, sender, now, port);
+                });
+            }
+            To::Engine(..) => {}
+        }
+    }
+
+    /// Takes the next step of a message, a job or an order.
+    fn advance(&mut self, server: usize, pending: Pending<(To, Sent)>) {
+        match pending {
+            Pending::Message((to, sent)) => self.arrive(server, to, sent),
+            Pending::Job(shard, mut work) => {
+                work.run();
+                if let Some(done) =
+                    self.router.transit.defer(server, Pending::Done(shard, work), self.now)
+                {
+                    self.advance(server, done);
+                }
+            }
+            Pending::Done(shard, work) => {
+                self.drive(server, shard, |member, now, port| member.finish(work, now, port));
+            }
+            Pending::Order(shard, command) => {
+                self.drive(server, shard, |member, now, port| member.carry_out(command, now, port));
+            }
+        }
+    }
+
+    /// Tells consumers whether anybody listens where they deliver.
+    fn send_interest(&mut self) {
+        for ((server, shard, id), (account, subject, known)) in self.router.watched.clone() {
+            let port = Port { router: &mut self.router, server, shard };
+            let is_there = port.has_interest(&account, subject.as_bytes());
+            if is_there != known {
+                self.router.watched.insert((server, shard, id), (account, subject, is_there));
+                self.drive(server, shard, |member, now, port| {
+                    member.interest_changed(id, is_there, now, port)
+                });
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        for server in 0..self.members.len() {
+            for shard in 0..self.members[server].len() {
+                if self.members[server][shard].next_deadline().is_some_and(|at| at <= self.now) {
+                    self.drive(server, shard, |member, now, port| member.tick(now, port));
+                }
+            }
+        }
+        if self.now.saturating_since(self.told) > Duration::from_secs(10) {
+            self.notify();
+        }
+    }
+
+    /// Lets time go on.
+    pub fn run_for(&mut self, time: Duration) {
+        let end = self.now.saturating_add(time);
+        self.settle();
+        while self.now < end {
+            let deadlines =
+                self.members.iter().flatten().filter_map(|member| member.next_deadline());
+            let next =
+                deadlines.chain(self.router.transit.next_deadline()).min().unwrap_or(end).min(end);
+            let least = self.now.saturating_add(Duration::from_millis(1));
+            self.now = next.max(least);
+            self.tick();
+            self.settle();
+        }
+    }
+
+    pub fn wait_until(&mut self, what: &str, is_so: impl Fn(&TestCluster) -> bool) {
+        for _ in 0..6_000 {
+            if is_so(self) {
+                return;
+            }
+            self.run_for(Duration::from_millis(10));
+        }
+        let log = &self.router.log;
+        let last = log.get(log.len().saturating_sub(40)..).unwrap_or_default();
+        panic!("waited in vain for {what}\n{}", last.join("\n"));
+    }
+
+    /// A subscription of a client of that server.
+    pub fn subscribe(&mut self, server: usize, subject: &str) -> usize {
+        self.clients += 1;
+        self.router.subscriptions.push(Subscription {
+            server,
+            account: ACCOUNT.to_owned(),
+            subject: subject.to_owned(),
+            queue: None,
+            to: To::Client(self.clients),
+            literal: literal_length(subject),
+        });
+        self.clients
+    }
+
+    /// What came for it.
+    pub fn take(&mut self, client: usize) -> Vec<Incoming> {
+        self.take_routed(client).into_iter().map(|(_, message)| message).collect()
+    }
+
+    /// The same with the subjects that the messages were sent to.
+    pub fn take_routed(&mut self, client: usize) -> Vec<(String, Incoming)> {
+        self.router.arrived.remove(&client).unwrap_or_default().into()
+    }
+
+    pub fn publish(&mut self, server: usize, subject: &str, reply: &str, header: &str, body: &str) {
+        let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+        self.router.queue.push_back(Sent {
+            server,
+            from: None,
+            account: ACCOUNT.to_owned(),
+            to: subject.to_owned(),
+            message: Incoming {
+                subject: bytes(subject),
+                reply: bytes(reply),
+                header: bytes(header),
+                payload: bytes(body),
+            },
+        });
+    }
+
+    /// Publishes a payload that is no text.
+    pub fn publish_bytes(&mut self, server: usize, subject: &str, reply: &str, payload: Bytes) {
+        self.publish(server, subject, reply, "", "");
+        self.router.queue.back_mut().expect("the message").message.payload = payload;
+    }
+
+    /// The reply to a request of a client of that server, if one comes within five seconds.
+    pub fn ask(&mut self, server: usize, subject: &str, body: &str) -> Option<Value> {
+        let inbox = format!("_INBOX.{}", self.clients + 1);
+        let client = self.subscribe(server, &inbox);
+        self.publish(server, subject, &inbox, "", body);
+        for _ in 0..500 {
+            self.run_for(Duration::from_millis(10));
+            if let Some(response) = self.take(client).into_iter().next() {
+                return Some(serde_json::from_slice(&response.payload).unwrap_or(Value::Null));
+            }
+        }
+        None
+    }
+
+    /// The reply to a request to the API, which is no error.
+    pub fn api(&mut self, server: usize, subject: &str, body: &str) -> Value {
+        let response = self.ask(server, &format!("$JS.API.{subject}"), body);
+        let response = response.unwrap_or_else(|| panic!("no answer to {subject}\n{}", self.log()));
+        assert!(response.get("error").is_none(), "{subject}: {response}\n{}", self.log());
+        response
+    }
+
+    pub fn log(&self) -> String {
+        self.router.log.join("\n")
+    }
+}

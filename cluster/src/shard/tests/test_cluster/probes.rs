@@ -1,0 +1,110 @@
+//! What tests do to simulated servers that no client of the account can: forged entries in logs, limits by tier,
+//! lame duck mode, and a look at subscriptions.
+
+use super::{ACCOUNT, SYSTEM, TestCluster, To};
+use crate::raft::types::{Entry, EntryKind};
+use crate::raft::{Effects, Raft, Time};
+use crate::shard::ClusterState;
+use bytes::Bytes;
+use jetstream::shard::{AccountSpec, Tiers};
+use serde_json::Value;
+use std::time::Duration;
+
+impl TestCluster {
+    /// The cluster's side of a running server's meta shard.
+    pub(in crate::shard::tests) fn meta_of(&self, server: usize) -> &ClusterState {
+        self.meta_shard(server).meta_shard().expect("a server of a cluster")
+    }
+
+    /// The same for the shard of the stream `S`.
+    pub(in crate::shard::tests) fn cluster_of(&self, server: usize) -> &ClusterState {
+        self.running(server).cluster.as_deref().expect("a server of a cluster")
+    }
+
+    /// The replies that a request of the system account to the API gets within a second.
+    pub fn administer(&mut self, call: &str, body: &str) -> Vec<Value> {
+        let (server, reply) = (self.any(), format!("admin.{}", self.clients));
+        let inbox = self.subscribe_as_system(server, &reply);
+        self.publish_as_system(server, &format!("$JS.API.{call}"), &reply, body.as_bytes());
+        self.run_for(Duration::from_secs(1));
+        let responses = self.take(inbox);
+        self.unsubscribe(inbox);
+        responses
+            .iter()
+            .map(|response| serde_json::from_slice(&response.payload).expect("JSON"))
+            .collect()
+    }
+
+    /// From now on no server gets messages whose subjects contain one of these. Clients still do.
+    pub fn mute(&mut self, prefixes: &[&str]) {
+        self.drop_nothing();
+        for server in 0..self.servers() {
+            prefixes.iter().for_each(|prefix| self.drop_messages(prefix, Some(server)));
+        }
+    }
+
+    /// The subjects that a server subscribes to, sorted; `of_system` chooses the account.
+    pub fn subjects_of(&self, server: usize, of_system: bool) -> Vec<String> {
+        let own = self.router.subscriptions.iter().filter(|found| {
+            found.server == server
+                && matches!(found.to, To::Engine(..))
+                && (found.account == SYSTEM) == of_system
+        });
+        let mut subjects: Vec<String> = own.map(|found| found.subject.clone()).collect();
+        subjects.sort();
+        subjects
+    }
+
+    /// Gives the account these limits on all running servers.
+    pub fn set_tiers(&mut self, tiers: &Tiers) {
+        let (name, limits) = (ACCOUNT.to_owned(), Some(tiers.clone()));
+        let facts = AccountSpec {
+            name,
+            limits,
+            is_system: false,
+            asks_elsewhere: false,
+            owns_cluster_traffic: false,
+        };
+        (0..self.servers()).for_each(|server| self.set_account(server, &facts));
+    }
+
+    /// Runs the next job of a server, if it has one.
+    pub fn run_one_job(&mut self, server: usize) {
+        let (shard, now) = (self.holder(server, "S"), self.now);
+        if let Some(work) = self.member(server).next_job(now) {
+            self.advance(server, super::Pending::Job(shard, work));
+        }
+    }
+
+    /// Puts a server into lame duck mode, and tells the others as a real one does.
+    pub fn drain(&mut self, server: usize) {
+        self.drive_all(server, |member, now, out| _ = member.enter_lame_duck(now, out));
+        let event = format!(r#"{{"name":"s{server}","id":"ID{server}"}}"#);
+        self.publish_as_system(
+            server,
+            &format!("$SYS.SERVER.ID{server}.LAMEDUCK"),
+            "",
+            event.as_bytes(),
+        );
+        self.run_for(Duration::from_secs(1));
+    }
+
+    /// Calls the RAFT engine of the leader of a stream (`S`), a consumer (`S.c`) or the meta group (empty).
+    pub fn with_leader(&mut self, asset: &str, call: impl FnOnce(&mut Raft, Time, &mut Effects)) {
+        let server = self.leading(asset);
+        let id = self.group_id(server, asset).expect("a group");
+        self.inside(server, asset, |cluster, cx| {
+            let time = cx.time;
+            cluster.groups.call(id, time, cx.out, |raft, effects| call(raft, time, effects));
+        });
+        self.run_for(Duration::from_millis(10));
+    }
+
+    /// Has a leader commit these operations as one entry, unchecked, as another implementation might.
+    pub fn forge(&mut self, asset: &str, kind: EntryKind, operations: Vec<Bytes>) {
+        let entries: Vec<Entry> = operations.into_iter().map(|data| Entry { kind, data }).collect();
+        self.with_leader(asset, |raft, time, effects| {
+            raft.propose(raft.hard_state().term, entries, time, effects).expect("it leads");
+        });
+    }
+}

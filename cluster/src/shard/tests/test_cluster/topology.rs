@@ -1,0 +1,259 @@
+//! Simulated servers that differ: several clusters, tags, limits, servers that join later, clients of the system
+//! account, and subjects that the network drops.
+
+use super::{ACCOUNT, META_SHARD, SYSTEM, Sent, TestCluster, To, name};
+use crate::meta::assignments::Assignments;
+use crate::meta::op::Op;
+use crate::shard::{ClusterContext, ClusterState, Settings};
+use bytes::Bytes;
+use jetstream::api::responses::AccountLimits;
+use jetstream::disk::SimDisk;
+use jetstream::shard::{AccountSpec, DetailOptions, Tiers};
+use serde_json::{Value, json};
+
+/// The configuration of one server.
+#[derive(Clone)]
+pub(in super::super) struct Profile {
+    pub cluster: String,
+    /// Every server also has its own name and that of its cluster as tags.
+    pub tags: Vec<String>,
+    /// The shards that hold streams.
+    pub shards: usize,
+    /// The server speaks none of the protocols that we have added, as a Go server. How such a server differs within
+    /// RAFT is simulated in `crate::sim::reference`.
+    pub is_like_go: bool,
+    pub max_memory: i64,
+    pub max_store: i64,
+    /// The limits of the account; `None` turns its JetStream off.
+    pub limits: Option<AccountLimits>,
+    /// The account has `cluster_traffic: owner`.
+    pub owns_cluster_traffic: bool,
+    /// The `flags` in its statistics.
+    pub flags: u64,
+    /// The other clusters, the nearest first.
+    pub nearest: Vec<String>,
+    /// Changes further settings of the engine.
+    pub configure: fn(&mut jetstream::shard::Settings),
+}
+
+impl Default for Profile {
+    fn default() -> Profile {
+        Profile {
+            cluster: "C".to_owned(),
+            tags: Vec::new(),
+            shards: 1,
+            is_like_go: false,
+            max_memory: 1 << 30,
+            max_store: 1 << 40,
+            limits: Some(AccountLimits::UNLIMITED),
+            owns_cluster_traffic: false,
+            flags: 7,
+            nearest: Vec::new(),
+            configure: |_| {},
+        }
+    }
+}
+
+impl Profile {
+    /// The servers of the clusters `C0`, `C1`, … with these sizes.
+    pub fn clusters(sizes: &[usize]) -> Vec<Profile> {
+        let cluster = |(number, size): (usize, &usize)| {
+            vec![Profile { cluster: format!("C{number}"), ..Profile::default() }; *size]
+        };
+        sizes.iter().enumerate().flat_map(cluster).collect()
+    }
+
+    pub(super) fn all_tags(&self, server: usize) -> Vec<String> {
+        [&self.tags[..], &[name(server), self.cluster.clone()]].concat()
+    }
+
+    pub(super) fn account_limits(&self) -> Option<Tiers> {
+        self.limits.map(|limits| Tiers::from([(String::new(), limits)]))
+    }
+}
+
+impl TestCluster {
+    /// The clusters `C0`, `C1`, … with these sizes. Servers are numbered across them.
+    pub fn super_cluster(sizes: &[usize]) -> TestCluster {
+        TestCluster::of(Profile::clusters(sizes), Settings::default(), 0)
+    }
+
+    /// Three servers with the same configuration.
+    pub fn three_of(profile: Profile) -> TestCluster {
+        TestCluster::of(vec![profile; 3], Settings::default(), 0)
+    }
+
+    /// Starts one more server in the cluster of the first; returns its number.
+    pub fn add_server(&mut self) -> usize {
+        let server = self.members.len();
+        self.members.push(Vec::new());
+        self.disks.push(SimDisk::new(self.starts));
+        self.profiles.push(self.profiles[0].clone());
+        self.start(server);
+        server
+    }
+
+    /// Gives the account other limits on all servers, as a reload does.
+    pub fn set_limits(&mut self, limits: AccountLimits) {
+        for server in 0..self.servers() {
+            self.profiles[server].limits = Some(limits);
+            let (name, limits) = (ACCOUNT.to_owned(), self.profiles[server].account_limits());
+            self.set_account(
+                server,
+                &AccountSpec {
+                    name,
+                    limits,
+                    is_system: false,
+                    asks_elsewhere: false,
+                    owns_cluster_traffic: self.profiles[server].owns_cluster_traffic,
+                },
+            );
+        }
+    }
+
+    /// Loses messages whose subjects contain `part`, on their way to one server or to all.
+    pub fn drop_messages(&mut self, part: &str, to: Option<usize>) {
+        self.router.dropped.push((part.to_owned(), to));
+    }
+
+    /// Runs `steps` without the present subscriptions whose subjects begin with `prefix`.
+    pub fn without_subscriptions(&mut self, prefix: &str, steps: impl FnOnce(&mut TestCluster)) {
+        let all = &mut self.router.subscriptions;
+        let hidden: Vec<_> =
+            all.extract_if(.., |found| found.subject.starts_with(prefix)).collect();
+        steps(self);
+        self.router.subscriptions.extend(hidden);
+    }
+
+    /// Ends all losses of [`TestCluster::drop_messages`].
+    pub fn drop_nothing(&mut self) {
+        self.router.dropped.clear();
+    }
+
+    /// A subscription of a client of the system account.
+    pub fn subscribe_as_system(&mut self, server: usize, subject: &str) -> usize {
+        let client = self.subscribe(server, subject);
+        self.router.subscriptions.last_mut().expect("it was added").account = SYSTEM.to_owned();
+        client
+    }
+
+    /// Publishes as a client of the system account.
+    pub fn publish_as_system(&mut self, server: usize, subject: &str, reply: &str, body: &[u8]) {
+        self.publish_bytes(server, subject, reply, Bytes::copy_from_slice(body));
+        let Sent { account, .. } = self.router.queue.back_mut().expect("the message");
+        *account = SYSTEM.to_owned();
+    }
+
+    /// Ends the subscription of a client.
+    pub fn unsubscribe(&mut self, client: usize) {
+        self.router.subscriptions.retain(|found| found.to != To::Client(client));
+    }
+
+    /// The subjects that the servers themselves subscribe to, sorted.
+    pub fn server_subscriptions(&self) -> Vec<String> {
+        let own = self.router.subscriptions.iter().filter(|s| matches!(s.to, To::Engine(..)));
+        let mut subjects: Vec<String> = own.map(|found| found.subject.clone()).collect();
+        subjects.sort();
+        subjects
+    }
+
+    /// Calls into the cluster layer of the shard that has a stream (`S`), a consumer (`S.c`) or the meta group (empty).
+    pub fn inside<T>(
+        &mut self,
+        server: usize,
+        asset: &str,
+        call: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) -> T,
+    ) -> T {
+        self.drive(server, self.shard_of(server, asset), |member, now, port| {
+            let (cluster, mut cx) = member.split(now, port).expect("it is clustered");
+            call(cluster, &mut cx)
+        })
+    }
+
+    /// The number of that shard.
+    pub fn shard_of(&self, server: usize, asset: &str) -> usize {
+        match asset.split('.').next().unwrap_or_default() {
+            "" => META_SHARD,
+            stream => self.holder(server, stream),
+        }
+    }
+
+    /// Replaces all logs of the running servers by snapshots.
+    pub fn compact_logs(&mut self) {
+        for server in 0..self.servers() {
+            self.drive_all(server, |member, now, out| {
+                let (cluster, mut cx) = member.split(now, out).expect("it is clustered");
+                cluster.snapshot_meta(&mut cx);
+                cluster.compact_all(&mut cx);
+            });
+        }
+        self.seconds(1);
+    }
+
+    /// The same for a stream or (`None`) the meta group, so that a member that is behind needs the snapshot: the
+    /// files of a log keep their entries while those are few.
+    pub fn discard_log(&mut self, stream: Option<&str>) {
+        let filler = "x".repeat(60_000);
+        for _ in 0..6 {
+            if let Some(stream) = stream {
+                self.call_ok(&format!("STREAM.PURGE.{stream}"), json!({ "filter": filler }));
+            } else {
+                self.add_stream(json!({ "name": "FILLER", "metadata": { "filler": filler } }));
+                self.call_ok("STREAM.DELETE.FILLER", Value::Null);
+            }
+        }
+        self.seconds(2);
+        self.compact_logs();
+    }
+
+    /// Has the leader of an asset or (`""`) of the meta group propose any bytes.
+    pub fn propose_bytes(&mut self, asset: &str, entry: &[u8]) {
+        let leader = if asset.is_empty() {
+            self.meta_leader().expect("a leader")
+        } else {
+            self.leader(asset)
+        };
+        self.inside(leader, asset, |cluster, cx| {
+            let (stream, consumer) =
+                asset.split_once('.').map_or((asset, None), |(s, c)| (s, Some(c)));
+            let asset = crate::shard::control::asset(ACCOUNT, stream, consumer);
+            let id = cluster.group_of(&asset, cx.engine).unwrap_or(cluster.meta.id);
+            let term = cluster.groups.raft(id).expect("a group").hard_state().term;
+            let entries = vec![Bytes::copy_from_slice(entry)];
+            cluster.groups.propose(id, term, entries, cx.time, cx.out).expect("it leads");
+        });
+    }
+
+    /// The assignments that the meta leader has committed.
+    pub fn assignments(&self) -> &Assignments {
+        self.meta_of(self.meta_leader().expect("a meta leader")).meta.assignments()
+    }
+
+    /// Commits an operation to the meta group, as a leader of another version would.
+    pub fn propose_to_meta(&mut self, op: &Op) {
+        self.publish_as_system(self.any(), "$NRG.P._meta_", "", &op.encode());
+        self.run_for(std::time::Duration::ZERO);
+    }
+
+    /// The account as `/jsz` of one server shows it, with streams and consumers.
+    pub fn jsz(&mut self, server: usize) -> Value {
+        let wanted = DetailOptions {
+            accounts: true,
+            streams: true,
+            consumers: true,
+            direct_consumers: true,
+            ..DetailOptions::default()
+        };
+        let mut parts = Vec::new();
+        self.drive_all(server, |member, now, out| {
+            let mut part = member.account_detail(ACCOUNT, &wanted, &Default::default(), now, out);
+            part.iter_mut().for_each(|part| member.add_cluster_details(part, true, now));
+            assert!(part.as_ref().is_none_or(|part| part.rest.is_none()), "too many for one part");
+            parts.extend(part);
+        });
+        json!(parts.into_iter().reduce(|mut whole, part| {
+            whole.stream_detail.extend(part.stream_detail);
+            whole
+        }))
+    }
+}

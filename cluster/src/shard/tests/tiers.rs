@@ -1,0 +1,235 @@
+//! Limits and usage of an account whose streams are on several servers.
+
+use super::inspection::figures;
+use super::script::{error_code, numbers};
+use super::test_cluster::{Profile, TestCluster};
+use jetstream::api::responses::AccountLimits;
+use jetstream::shard::Tiers;
+use serde_json::{Value, json};
+
+fn limits(bytes: i64, max_streams: i64, max_consumers: i64) -> AccountLimits {
+    AccountLimits {
+        max_memory: bytes,
+        max_storage: bytes,
+        max_streams,
+        max_consumers,
+        ..AccountLimits::UNLIMITED
+    }
+}
+
+fn tiers(all: &[(&str, AccountLimits)]) -> Tiers {
+    all.iter().map(|(name, limits)| ((*name).to_owned(), *limits)).collect()
+}
+
+fn limited(all: &[(&str, AccountLimits)]) -> TestCluster {
+    let mut cluster = TestCluster::new(3);
+    cluster.set_tiers(&tiers(all));
+    cluster
+}
+
+fn usage(cluster: &mut TestCluster, paths: &str) -> Vec<u64> {
+    cluster.seconds(1);
+    figures(&cluster.api(cluster.any(), "INFO", ""), paths)
+}
+
+fn stream(name: &str, replicas: usize, max_bytes: i64) -> Value {
+    json!({ "name": name, "num_replicas": replicas, "max_bytes": max_bytes })
+}
+
+#[test]
+fn a_tier_holds_its_bytes_on_each_replica_and_all_agree_on_what_was_refused() {
+    let body = "x".repeat(220);
+    for (storage, replicas) in [("file", 1), ("file", 3), ("memory", 3)] {
+        let mut cluster = limited(&[("R1", limits(1_100, -1, -1)), ("R3", limits(1_100, -1, -1))]);
+        cluster.add_stream(json!({ "storage": storage, "num_replicas": replicas }));
+        for expected in [4, 0] {
+            let acks: Vec<Value> = (0..6).map(|_| cluster.send("s.a", "", &body)).collect();
+            assert_eq!(
+                acks.iter().filter(|ack| error_code(ack) == 10002).count(),
+                6 - expected,
+                "{storage} {acks:?}"
+            );
+            cluster.step_down("S");
+        }
+        assert_eq!(cluster.extent("S"), [4, 1, 4]);
+        let bytes = figures(&cluster.info_of("S"), "state/bytes")[0] * replicas;
+        let path =
+            format!("tiers/R{replicas}/{}", if storage == "file" { "storage" } else { "memory" });
+        assert_eq!(usage(&mut cluster, &path), [bytes]);
+    }
+}
+
+#[test]
+fn reservations_count_once_in_a_tier_and_for_each_replica_without_tiers() {
+    let mut cluster = limited(&[("", limits(31, -1, -1))]);
+    for (config, code) in [
+        (stream("A", 1, 1), 0),
+        (stream("B", 3, 11), 10047),
+        (stream("B", 3, 10), 0),
+        (stream("C", 1, 1), 10047),
+    ] {
+        assert_eq!(cluster.stream_refusal(config), code);
+    }
+    cluster.set_tiers(&tiers(&[("R1", limits(5, -1, -1)), ("R3", limits(20, -1, -1))]));
+    assert_eq!(cluster.stream_refusal(stream("C", 3, 11)), 10047);
+    assert_eq!(cluster.stream_refusal(stream("C", 3, 9)), 0);
+    for (name, changes, code) in [
+        ("C", json!({ "max_bytes": 11 }), 10047),
+        ("C", json!({ "num_replicas": 1 }), 10047),
+        ("A", json!({ "num_replicas": 3, "max_bytes": 2 }), 10047),
+        ("A", json!({ "num_replicas": 3 }), 0),
+    ] {
+        assert_eq!(
+            error_code(&cluster.try_update(name, changes.clone())),
+            code,
+            "{name} {changes}"
+        );
+    }
+    assert_eq!(usage(&mut cluster, "tiers/R1/reserved_storage tiers/R3/reserved_storage"), [0, 20]);
+}
+
+#[test]
+fn a_reservation_that_overflows_takes_all_of_the_account() {
+    let limits = Some(AccountLimits { max_storage: i64::MAX, ..AccountLimits::UNLIMITED });
+    let mut cluster =
+        TestCluster::three_of(Profile { max_store: i64::MAX, limits, ..Profile::default() });
+    assert_eq!(cluster.stream_refusal(stream("A", 3, 4_000_000_000_000_000_000)), 0);
+    assert_eq!(cluster.stream_refusal(stream("B", 3, 1)), 10047);
+}
+
+#[test]
+fn an_account_may_require_and_bound_the_size_of_each_stream() {
+    let bounded = AccountLimits {
+        max_bytes_required: true,
+        storage_max_stream_bytes: 300,
+        memory_max_stream_bytes: 300,
+        ..limits(600, -1, -1)
+    };
+    for (storage, full) in [("file", 10047), ("memory", 10028)] {
+        let mut cluster = limited(&[("R3", bounded)]);
+        for (name, max_bytes, code) in
+            [("A", -1, 10113), ("A", 301, 10122), ("A", 300, 0), ("B", 300, 0), ("C", 1, full)]
+        {
+            let mut config = stream(name, 3, max_bytes);
+            config["storage"] = json!(storage);
+            assert_eq!(cluster.stream_refusal(config), code, "{storage} {name} {max_bytes}");
+        }
+    }
+}
+
+#[test]
+fn a_consumer_counts_in_the_tier_of_its_own_replicas() {
+    let mut cluster = limited(&[("R1", limits(1_100, 1, 2)), ("R3", limits(1_100, 1, 3))]);
+    cluster.add_stream(json!({}));
+    for (n, (replicas, code)) in
+        [(3, 0), (1, 0), (0, 0), (1, 0), (1, 10026), (3, 0), (3, 10026), (2, 10120)]
+            .into_iter()
+            .enumerate()
+    {
+        assert_eq!(
+            cluster.consumer_refusal(&format!("c{n}"), json!({ "num_replicas": replicas })),
+            code,
+            "{n}"
+        );
+    }
+    let paths = "tiers/R1/streams tiers/R1/consumers tiers/R3/streams tiers/R3/consumers consumers";
+    assert_eq!(usage(&mut cluster, paths), [0, 2, 1, 3, 5]);
+}
+
+#[test]
+fn a_stream_scales_into_a_tier_that_has_room_also_when_its_own_tier_is_gone() {
+    let one = ("R1", limits(1_000, 1, 1));
+    let mut cluster = limited(&[one, ("R3", limits(500, 1, 1))]);
+    cluster.add_stream(json!({ "num_replicas": 1, "max_bytes": 1_000 }));
+    cluster.fill(0..1);
+    assert_eq!(error_code(&cluster.try_update("S", json!({ "num_replicas": 3 }))), 10047);
+    cluster.set_tiers(&tiers(&[("R3", limits(1_000, 1, 1))]));
+    assert_eq!(error_code(&cluster.send("s.a", "", "x")), 10120);
+    cluster.edit("S", json!({ "num_replicas": 3 }));
+    cluster.fill(1..2);
+    assert_eq!(cluster.content("S"), numbers(0..2));
+    let bytes = figures(&cluster.info_of("S"), "state/bytes")[0];
+    assert_eq!(
+        usage(&mut cluster, "tiers/R1/streams tiers/R3/streams tiers/R3/storage"),
+        [0, 1, 3 * bytes]
+    );
+}
+
+#[test]
+fn a_stream_that_fills_its_limits_can_be_moved() {
+    for (tier, replicas) in [("R1", 1), ("R3", 3), ("", 3)] {
+        let mut cluster = TestCluster::new(4);
+        cluster.set_tiers(&tiers(&[(
+            tier,
+            limits(if tier.is_empty() { 3_300 } else { 1_100 }, 1, 1),
+        )]));
+        cluster.add_stream(json!({ "num_replicas": replicas, "max_bytes": 1_100 }));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..30);
+        let leader = cluster.leading("S");
+        cluster.edit("S", json!({ "placement": { "tags": [format!("!s{leader}")] } }));
+        assert!(!cluster.peers("S").contains(&leader));
+        assert_eq!(cluster.consume("c", 30), numbers(0..30));
+    }
+}
+
+#[test]
+fn usage_and_reservations_follow_the_replicas_through_scaling_losses_and_purges() {
+    let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 1_000 }));
+    cluster.fill(0..100);
+    let bytes = figures(&cluster.info_of("S"), "state/bytes")[0];
+    let reserved = |cluster: &TestCluster| -> i64 {
+        (0..3)
+            .map(|server| {
+                cluster.running(server).usage().reserved.get(jetstream::config::StorageType::File)
+            })
+            .sum()
+    };
+    for replicas in [3, 1, 3] {
+        cluster.edit("S", json!({ "num_replicas": replicas }));
+        assert_eq!(
+            (usage(&mut cluster, "storage"), reserved(&cluster)),
+            (vec![replicas * bytes], replicas as i64 * 1_000)
+        );
+    }
+    for server in 0..3 {
+        if server == 1 {
+            cluster.wipe(server)
+        } else {
+            cluster.stop(server)
+        }
+        cluster.start(server);
+        cluster.converge();
+        cluster.seconds(6);
+        assert_eq!((usage(&mut cluster, "storage"), reserved(&cluster)), (vec![3 * bytes], 3_000));
+    }
+    cluster.api(0, "STREAM.PURGE.S", "");
+    assert_eq!(usage(&mut cluster, "storage"), [0]);
+    // The stream is deleted while one store has failed.
+    cluster.fill(0..10);
+    let follower = cluster.followers("S")[0];
+    cluster.disk(follower).fill_up();
+    cluster.send_all(&[("s.a", "", "x".repeat(900).as_str()); 200]);
+    cluster.api(0, "STREAM.DELETE.S", "");
+    cluster.disk(follower).set_capacity(None);
+    cluster.converge();
+    assert_eq!((usage(&mut cluster, "storage"), reserved(&cluster)), (vec![0], 0));
+}
+
+#[test]
+fn a_stream_cannot_be_scaled_down_into_a_full_tier() {
+    let mut cluster = limited(&[("R1", limits(1_000, 1, 1)), ("R3", limits(1_000, 1, 1))]);
+    cluster.add_stream(json!({}));
+    cluster.call_ok("STREAM.CREATE.T", stream("T", 1, 1));
+    assert_eq!(error_code(&cluster.try_update("S", json!({ "num_replicas": 1 }))), 10027);
+}
+
+#[test]
+fn a_consumer_cannot_be_scaled_into_a_full_tier() {
+    let mut cluster = limited(&[("R1", limits(1_000, 1, 1)), ("R3", limits(1_000, 1, 1))]);
+    cluster.add_stream(json!({}));
+    for (name, replicas, code) in [("a", 1, 0), ("a", 3, 0), ("b", 1, 0), ("b", 3, 10026)] {
+        assert_eq!(cluster.consumer_refusal(name, json!({ "num_replicas": replicas })), code);
+        cluster.seconds(5);
+    }
+}

@@ -1,0 +1,244 @@
+//! Nothing is lost on its way to a mirror, a source, a backup or another set of replicas.
+
+use super::features::{back_up, restore};
+use super::operator::assert_refused;
+use super::script::{SECOND, numbers, text};
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+fn stream_replicas() -> [Value; 2] {
+    let origin = json!({ "name": "S" });
+    [json!({ "name": "T", "mirror": origin }), json!({ "name": "T", "sources": [origin] })]
+}
+
+/// A follower applied the request, was elected, and replied without a reset. The copy took what the
+/// consumer had delivered for stored, and acknowledged it.
+#[test]
+fn a_copy_of_a_work_queue_misses_nothing_when_its_request_meets_an_election() {
+    for config in stream_replicas() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+        cluster.add_stream(config);
+        cluster.fill(0..2);
+        cluster.seconds(3);
+        let name = cluster.api(0, "CONSUMER.NAMES.S", "")["consumers"][0].take();
+        let consumer = format!("S.{}", name.as_str().expect("a consumer"));
+        let votes = format!("$NRG.V.{}", cluster.assigned(&consumer).name);
+        cluster.mute(&["$JS.S.", "$JS.M.", &votes]);
+        cluster.fill(2..5);
+        cluster.api(0, &format!("CONSUMER.LEADER.STEPDOWN.{consumer}"), "");
+        let replies = cluster.subscribe(0, "$JSC.R.*");
+        cluster.step_down("T");
+        cluster.mute(&[]);
+        cluster.leading(&consumer);
+        cluster.fill(5..6);
+        cluster.seconds(8);
+        assert_eq!((cluster.content("T"), cluster.content("S")), (numbers(0..6), numbers(0..0)));
+        // A Go server relies on the reset.
+        assert_eq!(cluster.take_json(replies)[0]["delivered"]["consumer_seq"], 0);
+    }
+}
+
+/// `S` has ten messages. `T` has later ones from `A`, and has lost the first of them.
+fn with_older_origin(sources: &Value, replicas: usize) -> TestCluster {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..10);
+    cluster.mute(&["CONSUMER.CREATE.S"]);
+    cluster.add_stream(json!({ "name": "A" }));
+    cluster.add_stream(json!({ "name": "T", "sources": sources, "num_replicas": replicas }));
+    cluster.send_all(&[("A", "", "first"), ("A", "", "second")]);
+    cluster.call_ok("STREAM.MSG.DELETE.T", json!({ "seq": 1 }));
+    cluster
+}
+
+#[test]
+fn an_added_source_starts_where_it_is_configured_to() {
+    for (start, crashes) in [(Some("2020-01-01T00:00:00Z"), false), (None, false), (None, true)] {
+        let mut cluster = with_older_origin(&json!([{ "name": "A" }]), 3);
+        let sources = json!([{ "name": "A" }, { "name": "S", "opt_start_time": start }]);
+        cluster.edit("T", json!({ "sources": sources }));
+        if crashes {
+            cluster.restart_all(true);
+        }
+        cluster.mute(&[]);
+        cluster.seconds(45);
+        assert_eq!(cluster.content("T")[1..], numbers(0..10), "{start:?} {crashes}");
+    }
+}
+
+#[test]
+fn a_source_that_was_never_reachable_starts_at_its_first_message() {
+    for scales in [false, true] {
+        let mut cluster = with_older_origin(&json!([{ "name": "A" }, { "name": "S" }]), 1);
+        cluster.restart_all(true);
+        if scales {
+            cluster.edit("T", json!({ "num_replicas": 3 }));
+            cluster.step_down("T");
+        }
+        cluster.mute(&[]);
+        cluster.seconds(45);
+        assert_eq!(cluster.content("T")[1..], numbers(0..10), "{scales}");
+    }
+}
+
+#[test]
+fn a_new_replica_of_an_emptied_stream_resumes_its_source_exactly() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T", "num_replicas": 1, "sources": [{ "name": "S" }] }));
+    cluster.fill(0..5);
+    cluster.api(0, "STREAM.PURGE.T", "");
+    cluster.mute(&["$JS.S."]);
+    cluster.fill(5..8);
+    let other = (cluster.leading("T") + 1) % 3;
+    cluster.edit("T", json!({ "placement": { "tags": [format!("s{other}")] } }));
+    cluster.restart_all(true);
+    cluster.mute(&[]);
+    cluster.seconds(15);
+    assert_eq!(cluster.content("T"), numbers(5..8));
+}
+
+#[test]
+fn a_replica_that_learns_late_of_a_source_does_not_copy_it_again() {
+    for before in [json!([]), json!([{ "name": "A" }])] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..3);
+        cluster.add_stream(json!({ "name": "T", "subjects": ["t"], "sources": before }));
+        cluster.make_meta_leader(0);
+        cluster.make_leader("T", 0);
+        cluster.drop_messages("$NRG.AE._meta_", Some(2));
+        cluster.update("T", json!({ "sources": [{ "name": "S" }] }));
+        assert_eq!(cluster.content("T"), numbers(0..3));
+        cluster.api(0, "STREAM.PURGE.T", "");
+        cluster.seconds(1);
+        cluster.drop_nothing();
+        cluster.seconds(3);
+        cluster.make_leader("T", 2);
+        cluster.fill(3..4);
+        assert_eq!(cluster.content("T"), ["3"]);
+    }
+}
+
+#[test]
+fn a_restored_stream_resumes_its_sources_exactly() {
+    let mut cluster = TestCluster::new(3);
+    for name in ["A", "B"] {
+        cluster.add_stream(json!({ "name": name }));
+        cluster.send(name, "", name);
+    }
+    cluster.mute(&["CONSUMER.CREATE.B"]);
+    cluster.add_stream(json!({ "sources": [{ "name": "A" }, { "name": "B" }] }));
+    assert_eq!(cluster.content("S"), ["A"]);
+    cluster.api(0, "STREAM.PURGE.S", "");
+    cluster.fill(0..1);
+    let (backup, chunks) = back_up(&mut cluster);
+    cluster.api(0, "STREAM.DELETE.S", "");
+    cluster.mute(&[]);
+    restore(&mut cluster, &backup["config"], &chunks);
+    cluster.seconds(5);
+    assert_eq!(cluster.content("S"), ["0", "B"]);
+}
+
+#[test]
+fn a_copy_resumes_within_five_seconds_of_its_origin_being_reachable() {
+    for (config, outage) in stream_replicas().into_iter().zip([1, 65]) {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..1);
+        cluster.mute(&["CONSUMER.CREATE"]);
+        cluster.add_stream(config);
+        cluster.seconds(outage);
+        cluster.mute(&[]);
+        cluster.seconds(4);
+        assert_eq!(cluster.content("T"), numbers(0..1));
+        // Each of these steps takes a second.
+        cluster.step_down("S");
+        cluster.fill(1..2);
+        cluster.seconds(2);
+        assert_eq!(cluster.content("T"), numbers(0..2));
+    }
+}
+
+#[test]
+fn a_backup_has_the_consumers_of_other_servers_or_fails() {
+    for old_servers in [vec![], vec![0, 1, 2]] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..10);
+        for n in 0..9 {
+            let name = format!("c{n}");
+            cluster.add_durable(&name, json!({ "num_replicas": 1, "ack_wait": SECOND }));
+            assert_eq!(cluster.consume(&name, n + 1), numbers(0..n + 1));
+            cluster.fetch(&name, 1);
+        }
+        // With those the backup is a tar archive.
+        cluster.old_servers = old_servers;
+        cluster.seconds(11);
+        let (backup, chunks) = back_up(&mut cluster);
+        cluster.mute(&["$JSC.CI."]);
+        let refused = cluster.call("STREAM.SNAPSHOT.S", json!({ "deliver_subject": "x" }));
+        cluster
+            .call_ok("STREAM.SNAPSHOT.S", json!({ "deliver_subject": "x", "no_consumers": true }));
+        cluster.api(0, "STREAM.DELETE.S", "");
+        restore(&mut cluster, &backup["config"], &chunks);
+        cluster.seconds(3);
+        assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["total"], 9);
+        for n in 0..9 {
+            assert_eq!(cluster.consume(&format!("c{n}"), 10), numbers(n + 1..10));
+        }
+        assert_refused(&refused, 10064, "consumer \"c");
+    }
+}
+
+/// The state was saved before the last step, and later acknowledgements were only in the log.
+#[test]
+fn a_crash_while_a_consumer_scales_down_undoes_no_acknowledgement() {
+    for (power, rounds) in [(false, 0), (true, 0), (true, 1), (true, 2), (true, 3), (true, 4)] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({ "ack_wait": 5 * SECOND }));
+        cluster.fill(0..12);
+        let host = cluster.leading("S.c");
+        cluster.make_meta_leader((host + 1) % 3);
+        let group = |cluster: &TestCluster| {
+            cluster.assignments().consumer("A", "S", "c").expect("a consumer").group.clone()
+        };
+        cluster.transit().delay = Duration::from_millis(5);
+        cluster.update("S.c", json!({ "num_replicas": 1 }));
+        cluster.run_until(|cluster| group(cluster).peers.len() == 1);
+        cluster.mute(&["ASSIGNMENT.RECONCILE"]);
+        cluster.transit().delay = Duration::ZERO;
+        cluster.seconds(1);
+        assert!(group(&cluster).desired.is_some());
+        assert_eq!(cluster.consume("c", 10), numbers(0..10));
+        cluster.mute(&[]);
+        cluster.run_until(|cluster| group(cluster).desired.is_none());
+        (0..rounds).for_each(|_| _ = cluster.run_round());
+        cluster.kill(host, power);
+        cluster.start(host);
+        cluster.seconds(12);
+        assert_eq!(cluster.consume("c", 12), numbers(10..12), "{power} {rounds}");
+        assert!(cluster.group_id(host, "S.c").is_none());
+    }
+}
+
+/// The removals that the leader had proposed or put off ended with its log.
+#[test]
+fn acknowledged_jobs_leave_a_work_queue_that_scales_down_or_moves() {
+    for replicas in [3, 1] {
+        let config = json!({ "retention": "workqueue", "num_replicas": replicas });
+        let mut cluster = TestCluster::with_stream(config);
+        cluster.add_consumer(json!({ "ack_wait": 5 * SECOND }));
+        cluster.fill(0..400);
+        let (jobs, other) = (cluster.fetch("c", 400), (cluster.leading("S") + 1) % 3);
+        cluster.transit().job_time =
+            (0..3).map(|server| (server, Duration::from_millis(6))).collect();
+        cluster.begin_edit(match replicas {
+            1 => json!({ "placement": { "tags": [format!("s{other}")] } }),
+            _ => json!({ "num_replicas": 1 }),
+        });
+        for job in jobs {
+            cluster.publish(0, &text(&job.reply), "", "", "+ACK");
+            cluster.run_for(Duration::from_millis(3));
+        }
+        cluster.seconds(6);
+        cluster.consume("c", 400);
+        assert_eq!(cluster.content("S"), numbers(0..0), "{replicas}");
+    }
+}

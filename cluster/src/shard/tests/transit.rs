@@ -1,0 +1,123 @@
+//! What makes a simulated cluster slow and unreliable: messages that take time, overtake each other or get lost,
+//! and jobs that take time. By default nothing does.
+
+use crate::shard::{ShardCommand, Work};
+use jetstream::util::random::Random;
+use jetstream::util::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Connections between two servers. Each keeps its order; accounts and kinds of subjects use different ones.
+const CONNECTIONS: usize = 3;
+
+/// What ends at a later time.
+pub(super) enum Pending<M> {
+    Message(M),
+    /// A shard's job that no thread has begun.
+    Job(usize, Work),
+    /// A job whose end its shard has not heard of.
+    Done(usize, Work),
+    /// An order that its shard has not read.
+    Order(usize, ShardCommand),
+}
+
+pub(super) struct Transit<M> {
+    pub random: Random,
+    /// The longest time that a message takes.
+    pub delay: Duration,
+    /// The longest time that a job takes, for each server.
+    pub job_time: BTreeMap<usize, Duration>,
+    /// Lost messages in a thousand.
+    pub loss: u64,
+    /// Pairs of servers without a link, the lower one first.
+    pub cuts: BTreeSet<(usize, usize)>,
+    pending: BTreeMap<(Timestamp, u64), (usize, Pending<M>)>,
+    last_arrival: BTreeMap<(usize, usize, usize), Timestamp>,
+    count: u64,
+}
+
+impl<M> Default for Transit<M> {
+    fn default() -> Self {
+        Transit {
+            random: Random::new(0),
+            delay: Duration::ZERO,
+            job_time: BTreeMap::new(),
+            loss: 0,
+            cuts: BTreeSet::new(),
+            pending: BTreeMap::new(),
+            last_arrival: BTreeMap::new(),
+            count: 0,
+        }
+    }
+}
+
+impl<M> Transit<M> {
+    fn add(&mut self, at: Timestamp, server: usize, pending: Pending<M>) {
+        self.count += 1;
+        self.pending.insert((at, self.count), (server, pending));
+    }
+
+    /// Takes a message from one server to another. Returns it if it arrives at once.
+    pub fn send(
+        &mut self,
+        (from, to): (usize, usize),
+        kind: usize,
+        message: M,
+        now: Timestamp,
+    ) -> Option<M> {
+        if from == to || self.delay.is_zero() {
+            return Some(message);
+        }
+        if self.random.below(1_000) >= self.loss {
+            let at = now.saturating_add(self.random.duration(self.delay));
+            let last = self.last_arrival.entry((from, to, kind % CONNECTIONS)).or_default();
+            *last = at.max(*last);
+            let at = *last;
+            self.add(at, to, Pending::Message(message));
+        }
+        None
+    }
+
+    /// Takes an order for a shard. Returns it if messages take no time; otherwise the shard is slow to read it.
+    pub fn command(
+        &mut self,
+        server: usize,
+        shard: usize,
+        command: ShardCommand,
+        now: Timestamp,
+    ) -> Option<ShardCommand> {
+        if self.delay.is_zero() {
+            return Some(command);
+        }
+        let at = now.saturating_add(self.random.duration(self.delay));
+        let last = self.last_arrival.entry((server, server, shard)).or_default();
+        *last = at.max(*last);
+        let at = *last;
+        self.add(at, server, Pending::Order(shard, command));
+        None
+    }
+
+    /// Takes a job or its end. Returns it if the server's jobs take no time.
+    pub fn defer(&mut self, server: usize, job: Pending<M>, now: Timestamp) -> Option<Pending<M>> {
+        let Some(longest) = self.job_time.get(&server) else { return Some(job) };
+        let at = now.saturating_add(self.random.duration(*longest / 2));
+        self.add(at, server, job);
+        None
+    }
+
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        self.pending.keys().next().map(|(at, _)| *at)
+    }
+
+    pub fn take_due(&mut self, now: Timestamp) -> Option<(usize, Pending<M>)> {
+        Some(self.pending.first_entry().filter(|first| first.key().0 <= now)?.remove())
+    }
+
+    /// Takes everything that is under way to a server, or in it.
+    pub fn take_all(&mut self, server: usize) -> Vec<Pending<M>> {
+        let all = std::mem::take(&mut self.pending).into_iter();
+        let (own, others): (BTreeMap<_, _>, _) = all.partition(|(_, (to, _))| *to == server);
+        self.pending = others;
+        own.into_values().map(|(_, pending)| pending).collect()
+    }
+}

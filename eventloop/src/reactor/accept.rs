@@ -1,0 +1,110 @@
+//! Listeners, and accepting connections.
+
+use super::service::{ListenerId, Service};
+use super::{Core, KIND_ACCEPT, LISTENERS, Timer, WAKER};
+use crate::Token;
+use mio::Interest;
+use mio::net::{TcpListener, TcpStream};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
+use std::os::fd::{AsFd, AsRawFd};
+use std::time::Duration;
+
+/// Connections accepted in one pass.
+const ACCEPTS_PER_PASS: usize = 128;
+/// First pause after a failed accept, doubled up to the last.
+const ACCEPT_PAUSE_MIN_MS: u64 = 10;
+const ACCEPT_PAUSE_MAX_MS: u64 = 1000;
+
+pub(super) struct Listener {
+    pub(super) socket: TcpListener,
+    pause_ms: u64,
+    /// Accepting failed and is tried again when a timer fires, not when somebody connects.
+    pub(super) paused: bool,
+    pub(super) ready: bool,
+    /// The last accepted connection got a reserved file descriptor.
+    is_short: bool,
+}
+
+impl Listener {
+    /// Accepts a connection, unless that would take a second reserved descriptor, from `kept_from` up.
+    pub(super) fn accept(&mut self, kept_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
+        if self.is_short {
+            // The system gives the lowest number that is free.
+            let next = self.socket.as_fd().try_clone_to_owned()?;
+            if next.as_raw_fd() >= kept_from {
+                return Err(io::Error::from_raw_os_error(libc::EMFILE));
+            }
+        }
+        let accepted = self.socket.accept();
+        self.is_short = accepted.as_ref().is_ok_and(|(stream, _)| stream.as_raw_fd() >= kept_from);
+        accepted
+    }
+}
+
+impl<S: Service> Core<S> {
+    /// Listens: connections are announced by [`Service::accepted`].
+    ///
+    /// # Errors
+    /// When the listener cannot be registered with the poll.
+    pub fn listen(&mut self, id: ListenerId, mut socket: TcpListener) -> io::Result<()> {
+        let at = id.0 as usize;
+        debug_assert!(at < WAKER - LISTENERS);
+        self.registry.register(&mut socket, mio::Token(LISTENERS + at), Interest::READABLE)?;
+        if self.listeners.len() <= at {
+            self.listeners.resize_with(at + 1, || None);
+        }
+        let (pause_ms, paused, ready, is_short) = (0, false, false, false);
+        self.listeners[at] = Some(Listener { socket, pause_ms, paused, ready, is_short });
+        Ok(())
+    }
+
+    /// Reserves the file descriptors from `first` up for the rest of the process. While no lower one is free,
+    /// accepting pauses as if there were none at all.
+    pub fn keep_descriptors(&mut self, first: RawFd) {
+        self.kept_from = first;
+    }
+
+    /// Stops listening and closes the socket.
+    pub fn unlisten(&mut self, id: ListenerId) {
+        if let Some(l) = self.listeners.get_mut(id.0 as usize)
+            && let Some(mut l) = l.take()
+        {
+            // The socket is closed below in any case, which also takes it out of the poll.
+            let _ = self.registry.deregister(&mut l.socket);
+        }
+    }
+
+    pub(super) fn accept(&mut self, service: &mut S, id: ListenerId) {
+        for _ in 0..ACCEPTS_PER_PASS {
+            let Some(Some(l)) = self.listeners.get_mut(id.0 as usize) else { return };
+            match l.accept(self.kept_from) {
+                Ok((stream, peer)) => {
+                    l.pause_ms = 0;
+                    service.accepted(self, id, stream, peer);
+                }
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
+                    l.ready = false;
+                    return;
+                }
+                Err(e)
+                    if matches!(
+                        e.kind(),
+                        io::ErrorKind::Interrupted | io::ErrorKind::ConnectionAborted
+                    ) => {}
+                Err(e) => {
+                    l.pause_ms = (l.pause_ms * 2).clamp(ACCEPT_PAUSE_MIN_MS, ACCEPT_PAUSE_MAX_MS);
+                    l.ready = false;
+                    l.paused = true;
+                    let pause = l.pause_ms;
+                    service.accept_failed(id, &e, Duration::from_millis(pause));
+                    let token = Token { key: u32::from(id.0), generation: 0 };
+                    let tick = self.now + pause;
+                    self.wheel.arm(tick, Timer { token, kind: KIND_ACCEPT, tick });
+                    return;
+                }
+            }
+        }
+    }
+}

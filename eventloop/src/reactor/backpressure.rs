@@ -1,0 +1,143 @@
+//! Back-pressure: a connection is not read while a destination that it filled drains.
+
+use super::service::{Service, Stall};
+use super::turn::HandOverLog;
+use super::{Core, KIND_HOLD};
+use crate::Token;
+use crate::egress::{Egress, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES};
+use crate::sink::{SinkId, Waiter};
+use smallvec::SmallVec;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Longest that a connection is held for one destination, in ticks (10 ms a read).
+const HOLD_TICKS: u64 = 10;
+
+#[derive(Default)]
+pub(super) struct Held {
+    /// The number of full intakes that it still waits for.
+    rooms: usize,
+    /// Since when, if a destination was nearly full.
+    pub(super) stalled: Option<Instant>,
+    /// The number of destinations that have not drained yet.
+    outstanding: usize,
+    pub(super) until: u64,
+    /// Each destination with what it had pending when the hold began.
+    pub(super) destinations: SmallVec<[(Arc<Egress>, usize); 2]>,
+}
+
+impl<S: Service> Core<S> {
+    /// Stops reading a connection until the destinations it filled have drained.
+    pub(super) fn hold(&mut self, service: &mut S, token: Token, log: HandOverLog) {
+        let (mailbox, until) = (self.mailbox.clone(), self.now + HOLD_TICKS);
+        let Some(entry) = self.entry(token) else { return };
+        if !entry.conn.as_ref().is_some_and(|conn| service.holds_producer(conn)) {
+            return;
+        }
+        let rooms = entry.held.as_ref().map_or(0, |held| held.rooms);
+        let mut held = Held { rooms, until, ..Held::default() };
+        for (egress, bytes, gated) in log.heavy {
+            // A connection must not wait for itself: its output may drain only if its input is read.
+            if Arc::ptr_eq(&egress, &entry.egress) {
+                continue;
+            }
+            if gated && let Some(conn) = &mut entry.conn {
+                egress.count_stall();
+                service.stalled(conn, &egress);
+            }
+            if egress.wait_for_drain(&mailbox, token) {
+                if gated && held.stalled.is_none() {
+                    held.stalled = Some(Instant::now());
+                }
+                held.outstanding += 1;
+                held.destinations.push((egress, bytes));
+            }
+        }
+        let wait = held.outstanding > 0;
+        if wait || rooms > 0 {
+            entry.held = Some(Box::new(held));
+        }
+        if wait {
+            self.arm(token, KIND_HOLD, until);
+        }
+    }
+
+    /// Stops reading the connections that filled queues of this process, until those have room.
+    #[cold]
+    pub(super) fn hold_fillers(&mut self, service: &S) {
+        let full = self.stager.take_full_intakes();
+        for (token, filled) in std::mem::take(&mut self.fillers) {
+            let mailbox = &self.mailbox;
+            let Some(entry) =
+                self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
+            else {
+                continue;
+            };
+            let Some(conn) = &entry.conn else { continue };
+            let is_shared = service.is_shared(conn);
+            let waits = |sink: &&Arc<dyn crate::BatchSink>| {
+                SinkId::of(*sink) == filled
+                    && (!is_shared || sink.pauses_shared_connections())
+                    && sink.wait_for_room(Waiter::new(mailbox.clone(), token))
+            };
+            let rooms = full.iter().filter(waits).count();
+            if rooms > 0 {
+                entry.held.get_or_insert_default().rooms += rooms;
+            }
+        }
+    }
+
+    /// A queue of this process has room again.
+    pub(super) fn room(&mut self, token: Token) {
+        let Some(entry) = self.entry(token) else { return };
+        let Some(held) = &mut entry.held else { return };
+        held.rooms = held.rooms.saturating_sub(1);
+        self.release_if_done(token);
+    }
+
+    /// Reads the connection again if nothing is waited for any more.
+    fn release_if_done(&mut self, token: Token) {
+        let Some(entry) = self.entry(token) else { return };
+        let Some(held) = &entry.held else { return };
+        if held.rooms > 0 || held.outstanding > 0 {
+            return;
+        }
+        entry.held = None;
+        if entry.readable || entry.carry_more {
+            self.make_ready(token);
+        }
+    }
+
+    pub(super) fn release(&mut self, service: &mut S, token: Token, replied: bool) {
+        let now = self.now;
+        let Some(entry) = self.entry(token) else { return };
+        let Some(held) = &mut entry.held else { return };
+        if replied {
+            held.outstanding = held.outstanding.saturating_sub(1);
+        } else if held.outstanding == 0 {
+            return;
+        } else if now < held.until {
+            let until = held.until;
+            self.arm(token, KIND_HOLD, until);
+            return;
+        } else {
+            for (egress, before) in &held.destinations {
+                let now = egress.pending_bytes();
+                if now > HOLD_UNTIL_BYTES
+                    && before.saturating_sub(now) < (HOLD_ABOVE_BYTES - HOLD_UNTIL_BYTES) / 2
+                {
+                    egress.mark_lagging();
+                }
+            }
+            held.outstanding = 0;
+        }
+        if held.outstanding == 0
+            && let Some(since) = held.stalled.take()
+            && let Some(conn) = &mut entry.conn
+        {
+            let timed_out = (!replied).then_some(Duration::from_millis(HOLD_TICKS));
+            service.unstalled(conn, Stall { lasted: since.elapsed(), timed_out });
+        }
+        self.release_if_done(token);
+    }
+}

@@ -1,0 +1,98 @@
+//! Writing the output that only the connection's own reactor may write, and write deadlines.
+
+use super::service::{Cause, DeadlineAction, Service};
+use super::{Core, KIND_WRITE_DEADLINE};
+use crate::Token;
+use crate::egress::DeadlineCheck;
+use crate::layer::Flushed;
+use crate::mailbox::Note;
+
+/// Connections with output of a wide fan-out, or of other threads, that are written to in one pass.
+const FLUSHES_PER_PASS: usize = 256;
+
+impl<S: Service> Core<S> {
+    /// Writes for the connections of this reactor whose transport only it may use.
+    pub(super) fn flush_own(&mut self) {
+        while let Some(token) = self.stager.to_flush.pop() {
+            self.flush(token);
+        }
+    }
+
+    /// Writes to connections that wait for it, as many as one pass may take.
+    pub(super) fn flush_some(&mut self) {
+        self.to_flush.extend(self.stager.to_flush_later.drain(..));
+        for _ in 0..FLUSHES_PER_PASS {
+            let Some(token) = self.to_flush.pop_front() else { return };
+            self.flushed += 1;
+            self.flush(token);
+        }
+    }
+
+    pub(super) fn flush(&mut self, token: Token) {
+        let now = self.now;
+        let Some(entry) =
+            self.conns.get_mut(token.key as usize).filter(|e| e.generation == token.generation)
+        else {
+            return;
+        };
+        let Some(socket) = entry.socket.as_ref().filter(|_| !entry.tls_away) else { return };
+        let (pool, buffers) = (&mut self.stager.pool, &mut self.tls_buffers);
+        // These buffers mostly came from other threads, which will need buffers again.
+        let mailbox = &self.mailbox;
+        let mut recycle = |buffer| {
+            if let Some(buffer) = mailbox.keep_spare(buffer) {
+                pool.put_staging(buffer);
+            }
+        };
+        let egress = &entry.egress;
+        let layers = entry.layers.as_deref_mut();
+        let flushed = match (&mut entry.tls, layers) {
+            (Some(tls), layers) => tls.flush(egress, layers, socket, buffers, &mut recycle),
+            (None, Some(layers)) => layers.flush(egress, socket, &mut recycle),
+            (None, None) => {
+                egress.flush(now, &mut recycle);
+                return;
+            }
+        };
+        match flushed {
+            Flushed::Done => {}
+            Flushed::Full => egress.mark_blocked(now),
+            Flushed::Later => mailbox.record(Note::Flush(token)),
+            Flushed::Broken(error) => egress.mark_broken(error),
+        }
+    }
+
+    pub(super) fn write_deadline(&mut self, service: &mut S, token: Token) {
+        let now = self.now;
+        let Some(entry) = self.entry(token) else { return };
+        match entry.egress.check_deadline(now) {
+            DeadlineCheck::Clear => {}
+            DeadlineCheck::Again(tick) => self.arm(token, KIND_WRITE_DEADLINE, tick),
+            DeadlineCheck::Exceeded { bytes, chunks, progress } => {
+                let Some(conn) = &mut entry.conn else { return self.finish_close(token) };
+                match service.write_deadline(conn, bytes, chunks, progress) {
+                    DeadlineAction::Retry => {
+                        let tick = entry.egress.restart_deadline(now);
+                        self.arm(token, KIND_WRITE_DEADLINE, tick);
+                    }
+                    DeadlineAction::Close => self.begin_close(
+                        service,
+                        token,
+                        Cause::SlowConsumerDeadline { bytes, chunks },
+                        false,
+                    ),
+                }
+            }
+        }
+    }
+
+    pub(super) fn recovered(&mut self, service: &mut S, token: Token) {
+        let now = self.now;
+        let Some(entry) = self.entry(token) else { return };
+        if let Some(recovery) = entry.egress.take_recovery(now)
+            && let Some(conn) = &mut entry.conn
+        {
+            service.recovered(conn, recovery);
+        }
+    }
+}

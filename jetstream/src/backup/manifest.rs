@@ -1,0 +1,173 @@
+//! The JSON of a backup's first entries: the stream's state, and its consumers.
+
+use super::BackupError;
+use crate::config::ConsumerConfig;
+use crate::consumer::store::state::{ConsumerState, PendingDelivery};
+use crate::gojson;
+use crate::store::source_positions::ExportedPositions;
+use crate::types::{SequencePair, StreamSequence, StreamState};
+use crate::util::time::{DateTime, Timestamp};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// What a backup says of its stream.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct BackupState {
+    /// Messages it holds.
+    pub messages: u64,
+    /// Their bytes, as the stream it was taken of accounted for them.
+    pub bytes: u64,
+    /// The first sequence.
+    pub first_seq: u64,
+    /// The last one, whether or not there is a message.
+    pub last_seq: u64,
+    /// Consumers that follow.
+    pub consumer_count: u64,
+    /// When the stream was created; not in backups of the reference.
+    pub created: Option<DateTime>,
+    /// Its positions in its sources; not in backups of the reference.
+    pub sources: Option<ExportedPositions>,
+}
+
+#[derive(Serialize)]
+struct WrittenState<'a> {
+    #[serde(flatten)]
+    state: &'a StreamState,
+    created: Timestamp,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    sources: &'a ExportedPositions,
+}
+
+impl BackupState {
+    /// The JSON for a stream that was created at that time.
+    pub(super) fn write(
+        state: &StreamState,
+        created: Timestamp,
+        sources: &ExportedPositions,
+    ) -> Vec<u8> {
+        gojson::to_vec(&WrittenState { state, created, sources }).unwrap_or_default()
+    }
+
+    pub(super) fn read(json: &[u8]) -> Result<BackupState, BackupError> {
+        let text = |error: &dyn std::fmt::Display| format!("error in state.json: {error}");
+        let state: BackupState =
+            serde_json::from_slice(json).map_err(|error| BackupError(text(&error)))?;
+        let BackupState { messages, first_seq: first, last_seq: last, .. } = state;
+        let fits = match last.checked_sub(first) {
+            _ if messages == 0 => (first, last) == (0, 0) || Some(first) == last.checked_add(1),
+            Some(span) => first > 0 && messages - 1 <= span,
+            None => false,
+        };
+        if fits { Ok(state) } else { Err(BackupError(text(&"the numbers contradict each other"))) }
+    }
+}
+
+/// A consumer in a backup.
+#[derive(Clone, PartialEq, Debug)]
+pub struct ConsumerBackup {
+    /// Its name.
+    pub name: String,
+    /// When it was created, if the backup tells.
+    pub created: Option<DateTime>,
+    /// Its configuration.
+    pub config: ConsumerConfig,
+    /// How far it has come.
+    pub state: ConsumerState,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ConsumerForm {
+    #[serde(default)]
+    config: Option<ConsumerConfig>,
+    #[serde(default)]
+    state: Option<StateForm>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    created: Option<DateTime>,
+}
+
+#[derive(Serialize, Deserialize, Default)]
+#[serde(default)]
+struct StateForm {
+    delivered: SequencePair,
+    ack_floor: SequencePair,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pending: Option<BTreeMap<u64, PendingForm>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redelivered: Option<BTreeMap<u64, u64>>,
+}
+
+#[derive(Serialize, Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct PendingForm {
+    sequence: u64,
+    timestamp: i64,
+}
+
+impl From<StateForm> for ConsumerState {
+    fn from(form: StateForm) -> ConsumerState {
+        let pending = form.pending.unwrap_or_default().into_iter();
+        let pending = pending.map(|(stream, PendingForm { sequence, timestamp })| {
+            let timestamp = Timestamp::from_nanos(timestamp);
+            (stream.into(), PendingDelivery { sequence: sequence.into(), timestamp })
+        });
+        let redelivered = form.redelivered.unwrap_or_default().into_iter();
+        ConsumerState {
+            delivered: form.delivered,
+            ack_floor: form.ack_floor,
+            pending: pending.collect(),
+            redelivered: redelivered.map(|(stream, count)| (stream.into(), count)).collect(),
+        }
+    }
+}
+
+/// Reads a consumer's state in the JSON of backups, which consumer assignments use too.
+///
+/// # Errors
+/// The JSON is malformed, or the state contradicts itself.
+pub fn read_consumer_state(json: &[u8]) -> Result<ConsumerState, BackupError> {
+    let form: StateForm =
+        serde_json::from_slice(json).map_err(|error| BackupError(error.to_string()))?;
+    let state = ConsumerState::from(form);
+    state.check().map_err(|error| BackupError(error.to_string()))?;
+    Ok(state)
+}
+
+impl ConsumerBackup {
+    /// The JSON, cut to a stream that ends with `last`.
+    pub(super) fn write(&self, last: StreamSequence) -> Vec<u8> {
+        let cut = |pair: SequencePair| SequencePair { stream: pair.stream.min(last), ..pair };
+        let ConsumerState { delivered, ack_floor, pending, redelivered } = &self.state;
+        let pending: BTreeMap<u64, PendingForm> = pending
+            .range(..=last)
+            .map(|(stream, delivery)| {
+                let PendingDelivery { sequence, timestamp } = delivery;
+                let form = PendingForm { sequence: sequence.get(), timestamp: timestamp.nanos() };
+                (stream.get(), form)
+            })
+            .collect();
+        let redelivered: BTreeMap<u64, u64> =
+            redelivered.range(..=last).map(|(stream, count)| (stream.get(), *count)).collect();
+        let state = StateForm {
+            delivered: cut(*delivered),
+            ack_floor: cut(*ack_floor),
+            pending: Some(pending).filter(|pending| !pending.is_empty()),
+            redelivered: Some(redelivered).filter(|redelivered| !redelivered.is_empty()),
+        };
+        let config = ConsumerConfig { name: self.name.clone(), ..self.config.clone() };
+        let form = ConsumerForm { config: Some(config), state: Some(state), created: self.created };
+        gojson::to_vec(&form).unwrap_or_default()
+    }
+
+    pub(super) fn read(name: &str, json: &[u8]) -> Result<ConsumerBackup, BackupError> {
+        let shown = crate::quote::quote(name);
+        let form: ConsumerForm = serde_json::from_slice(json).map_err(|error| {
+            BackupError(format!("failed to decode consumer {shown} state: {error}"))
+        })?;
+        let missing = |what: &str| BackupError(format!("consumer {shown} is missing {what}"));
+        let config = form.config.ok_or_else(|| missing("config"))?;
+        let state = form.state.ok_or_else(|| missing("state"))?.into();
+        let name = name.to_owned();
+        Ok(ConsumerBackup { name, created: form.created, config, state })
+    }
+}

@@ -1,0 +1,254 @@
+//! Decodes a backup that arrives in chunks of any size.
+
+use super::{BackupError, BackupState, ConsumerBackup, EntryHeader, MAGIC};
+use crate::store::file::compression::StreamDecoder;
+use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use crate::util::work_counter;
+use bytes::{Buf, Bytes, BytesMut};
+
+/// The largest stream or consumer state accepted. A consumer's state lists all its unacknowledged deliveries.
+const MAX_FORM_LEN: u64 = 64 << 20;
+
+/// A message of a backup.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupMessage {
+    /// The subject.
+    pub subject: Bytes,
+    /// When it was stored.
+    pub timestamp: Timestamp,
+    /// Its sequence.
+    pub sequence: StreamSequence,
+    /// The header block, or empty.
+    pub header: Bytes,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+/// What a backup holds, in this order.
+#[derive(Clone, PartialEq, Debug)]
+pub enum BackupItem {
+    /// The stream.
+    State(BackupState),
+    /// As many as the state says.
+    Consumer(Box<ConsumerBackup>),
+    /// In the order of their sequences.
+    Message(BackupMessage),
+    /// The backup is complete.
+    End,
+}
+
+/// The largest messages that are taken, header and payload together.
+#[derive(Clone, Copy, Debug)]
+pub struct MessageLimits {
+    /// The payload limit of the server.
+    pub max_payload: u64,
+    /// The message limit of the stream, if it has one.
+    pub max_message: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Expected {
+    Magic,
+    State,
+    Consumers(u64),
+    Messages,
+    Nothing,
+}
+
+/// Reads a backup. Call [`BackupReader::feed`] with what arrives, and [`BackupReader::next_item`] until there
+/// is nothing more.
+#[derive(Debug)]
+pub struct BackupReader {
+    decoder: StreamDecoder,
+    /// What was decompressed and not used yet.
+    input: BytesMut,
+    limits: MessageLimits,
+    expected: Expected,
+    /// The sequence that the next message must be above.
+    after: u64,
+    /// The entry whose content is still to come.
+    entry: Option<EntryHeader>,
+}
+
+impl BackupReader {
+    /// A reader that refuses larger messages.
+    pub fn new(limits: MessageLimits) -> BackupReader {
+        BackupReader {
+            decoder: StreamDecoder::default(),
+            input: BytesMut::new(),
+            limits,
+            expected: Expected::Magic,
+            after: 0,
+            entry: None,
+        }
+    }
+
+    /// Continues from another reader of the same input, with its decoder and the content that it has already
+    /// decompressed.
+    pub fn continue_from(&mut self, decoder: StreamDecoder, content: &[u8]) {
+        self.decoder = decoder;
+        self.input = BytesMut::from(content);
+    }
+
+    /// Checks that the backup is complete at the end of the input.
+    pub fn check_end(&self) -> Result<(), BackupError> {
+        if self.is_complete() {
+            Ok(())
+        } else if self.input.is_empty() && self.entry.is_none() {
+            Err(BackupError::new("EOF"))
+        } else {
+            Err(BackupError::new("unexpected EOF"))
+        }
+    }
+
+    /// Takes a piece.
+    pub fn feed(&mut self, piece: &[u8]) {
+        if self.expected != Expected::Nothing {
+            self.decoder.feed(piece);
+        }
+    }
+
+    /// Whether the backup was read to its end.
+    pub fn is_complete(&self) -> bool {
+        self.expected == Expected::Nothing
+    }
+
+    /// The next item, if it has arrived as a whole.
+    ///
+    /// # Errors
+    /// What is wrong with the backup; the reader is of no further use then.
+    pub fn next_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
+        loop {
+            if let Some(item) = self.take_item()? {
+                return Ok(Some(item));
+            }
+            if self.is_complete() {
+                return Ok(None);
+            }
+            let Some(content) = self.decoder.next_chunk().map_err(BackupError::new)? else {
+                return Ok(None);
+            };
+            work_counter::count(content.len());
+            self.input.extend_from_slice(&content);
+        }
+    }
+
+    fn take_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
+        if self.expected == Expected::Magic {
+            if self.input.len() < MAGIC.len() {
+                return Ok(None);
+            }
+            if !self.input.starts_with(MAGIC) {
+                return Err(BackupError::invalid());
+            }
+            self.input.advance(MAGIC.len());
+            self.expected = Expected::State;
+        }
+        if self.is_complete() {
+            return Ok(None);
+        }
+        let entry = match self.entry.take() {
+            Some(entry) => entry,
+            None => {
+                let mut rest = &self.input[..];
+                let Some(entry) = EntryHeader::take(&mut rest)? else { return Ok(None) };
+                let used = self.input.len() - rest.len();
+                self.input.advance(used);
+                self.check(&entry)?;
+                entry
+            }
+        };
+        let len = usize::try_from(entry.content_len()).map_err(|_| BackupError::invalid())?;
+        if self.input.len() < len {
+            // Reserve the whole entry, so that the buffer grows only once.
+            self.input.reserve(len - self.input.len());
+            self.entry = Some(entry);
+            return Ok(None);
+        }
+        let content = self.input.split_to(len).freeze();
+        self.item(entry, content).map(Some)
+    }
+
+    /// Checks an entry before its content is waited for.
+    fn check(&self, entry: &EntryHeader) -> Result<(), BackupError> {
+        let is_form = match self.expected {
+            Expected::State if entry.name != b"state.json" => {
+                return Err(BackupError::new("expected state.json first"));
+            }
+            Expected::State => true,
+            Expected::Consumers(_) if !entry.name.starts_with(b"consumers/") => {
+                let found = crate::quote::quote(&String::from_utf8_lossy(&entry.name));
+                return Err(BackupError(format!("expected consumer, found {found}")));
+            }
+            Expected::Consumers(_) => true,
+            _ => false,
+        };
+        if is_form {
+            let fits = entry.content_len() <= MAX_FORM_LEN;
+            return if fits { Ok(()) } else { Err(BackupError::invalid()) };
+        }
+        if entry.sequence == 0 {
+            let is_end = entry.is_end();
+            return if is_end {
+                Ok(())
+            } else {
+                Err(BackupError::new("expected message sequence"))
+            };
+        }
+        let (sequence, len) = (entry.sequence, entry.content_len());
+        if len > self.limits.max_payload {
+            let text = format!("message sequence {sequence} exceeds maximum payload size");
+            return Err(BackupError(text));
+        }
+        if self.limits.max_message.is_some_and(|max| len > max) {
+            let text = format!("message sequence {sequence} exceeds maximum message size");
+            return Err(BackupError(text));
+        }
+        if sequence <= self.after {
+            return Err(BackupError(format!("message sequence {sequence} out of order")));
+        }
+        Ok(())
+    }
+
+    fn item(&mut self, entry: EntryHeader, content: Bytes) -> Result<BackupItem, BackupError> {
+        match self.expected {
+            Expected::State => {
+                let state = BackupState::read(&content)?;
+                self.after = state.first_seq.saturating_sub(1);
+                self.expect_messages_after(state.consumer_count);
+                Ok(BackupItem::State(state))
+            }
+            Expected::Consumers(left) => {
+                let name = String::from_utf8_lossy(&entry.name);
+                let name = name.strip_prefix("consumers/").unwrap_or_default();
+                let consumer = ConsumerBackup::read(name, &content)?;
+                self.expect_messages_after(left - 1);
+                Ok(BackupItem::Consumer(Box::new(consumer)))
+            }
+            _ if entry.is_end() => {
+                self.expected = Expected::Nothing;
+                Ok(BackupItem::End)
+            }
+            _ => {
+                self.after = entry.sequence;
+                let header_len = usize::try_from(entry.header_len).unwrap_or(usize::MAX);
+                let (header, payload) = (content.slice(..header_len), content.slice(header_len..));
+                Ok(BackupItem::Message(BackupMessage {
+                    subject: entry.name.into(),
+                    timestamp: Timestamp::from_nanos(entry.timestamp),
+                    sequence: entry.sequence.into(),
+                    header,
+                    payload,
+                }))
+            }
+        }
+    }
+
+    fn expect_messages_after(&mut self, consumers: u64) {
+        self.expected = match consumers {
+            0 => Expected::Messages,
+            left => Expected::Consumers(left),
+        };
+    }
+}

@@ -1,0 +1,140 @@
+//! Encodes a point-in-time backup of a stream on demand, as it is read.
+
+use super::{BackupState, ConsumerBackup, EntryHeader, Frozen, FrozenMessages, MAGIC};
+use crate::store::file::compression::StreamEncoder;
+use crate::store::source_positions::ExportedPositions;
+use crate::types::{StreamSequence, StreamState};
+use crate::util::time::Timestamp;
+use std::io::{self, Read};
+
+/// What is still to be written.
+enum Next {
+    State(Box<StreamState>),
+    Consumer,
+    Message,
+    Nothing,
+}
+
+/// The bytes of a backup, made as they are read.
+pub struct BackupWriter {
+    next: Next,
+    consumers: std::vec::IntoIter<ConsumerBackup>,
+    messages: Box<dyn FrozenMessages>,
+    sources: ExportedPositions,
+    last: StreamSequence,
+    /// The last message written, for the text of an error.
+    written: u64,
+    created: Timestamp,
+    now: Timestamp,
+    encoder: StreamEncoder,
+    ready: Vec<u8>,
+    taken: usize,
+}
+
+impl BackupWriter {
+    /// A backup of a stream that was created at that time, with these consumers.
+    pub fn new(
+        frozen: Frozen,
+        consumers: Vec<ConsumerBackup>,
+        created: Timestamp,
+        now: Timestamp,
+    ) -> BackupWriter {
+        let Frozen { state, sources, messages } = frozen;
+        let consumer_count = consumers.len() as u64;
+        let state = StreamState { consumers: consumer_count, ..state };
+        BackupWriter {
+            last: state.last_seq,
+            written: state.first_seq.get().saturating_sub(1),
+            next: Next::State(Box::new(state)),
+            consumers: consumers.into_iter(),
+            messages,
+            sources,
+            created,
+            now,
+            encoder: StreamEncoder::default(),
+            ready: Vec::new(),
+            taken: 0,
+        }
+    }
+
+    fn put(&mut self, header: &EntryHeader, parts: [&[u8]; 2]) {
+        let mut bytes = Vec::with_capacity(64);
+        header.encode(&mut bytes);
+        self.encoder.write(&bytes, &mut self.ready);
+        parts.iter().for_each(|part| self.encoder.write(part, &mut self.ready));
+    }
+
+    fn put_file(&mut self, name: &str, content: &[u8]) {
+        let header = EntryHeader {
+            name: name.as_bytes().to_vec(),
+            timestamp: self.now.nanos(),
+            payload_len: content.len() as u64,
+            ..EntryHeader::default()
+        };
+        self.put(&header, [content, b""]);
+    }
+
+    /// Writes the next entry.
+    fn step(&mut self) -> io::Result<()> {
+        match std::mem::replace(&mut self.next, Next::Nothing) {
+            Next::State(state) => {
+                self.encoder.write(MAGIC, &mut self.ready);
+                self.put_file(
+                    "state.json",
+                    &BackupState::write(&state, self.created, &self.sources),
+                );
+                self.next = Next::Consumer;
+            }
+            Next::Consumer => match self.consumers.next() {
+                Some(consumer) => {
+                    let name = format!("consumers/{}", consumer.name);
+                    self.put_file(&name, &consumer.write(self.last));
+                    self.next = Next::Consumer;
+                }
+                None => self.next = Next::Message,
+            },
+            Next::Message => match self.messages.next_message() {
+                Ok(Some(message)) => {
+                    self.written = message.sequence().get();
+                    let header = EntryHeader {
+                        name: message.subject().to_vec(),
+                        timestamp: message.timestamp().nanos(),
+                        sequence: self.written,
+                        header_len: message.header().len() as u64,
+                        payload_len: message.payload().len() as u64,
+                    };
+                    self.put(&header, [message.header(), message.payload()]);
+                    self.next = Next::Message;
+                }
+                Ok(None) => {
+                    self.put(&EntryHeader::default(), [b"", b""]);
+                    self.encoder.finish(&mut self.ready);
+                }
+                Err(error) => {
+                    let after = self.written;
+                    let text = format!("couldn't load next message after seq {after}: {error}");
+                    return Err(io::Error::other(text));
+                }
+            },
+            Next::Nothing => {}
+        }
+        Ok(())
+    }
+}
+
+impl Read for BackupWriter {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if self.taken == self.ready.len() {
+            self.ready.clear();
+            self.taken = 0;
+            while self.ready.is_empty() && !matches!(self.next, Next::Nothing) {
+                self.step()?;
+            }
+        }
+        let rest = self.ready.get(self.taken..).unwrap_or_default();
+        let count = rest.len().min(buf.len());
+        buf[..count].copy_from_slice(&rest[..count]);
+        self.taken += count;
+        Ok(count)
+    }
+}

@@ -1,0 +1,298 @@
+//! Acknowledgements: ACK, NAK, TERM, progress and next.
+
+use super::advisory::{AboutDelivery, Event};
+use super::subjects::ack_numbers;
+use super::{Consumer, Turn};
+use crate::config::AckPolicy;
+use crate::duration;
+use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
+use crate::util::time::Timestamp;
+use parser::compat::json_read;
+use parser::compat::json_read::{Kind, Value};
+
+const NAK: &[u8] = b"-NAK";
+const NEXT: &[u8] = b"+NXT";
+const TERM: &[u8] = b"+TERM";
+const PROGRESS: &[u8] = b"+WPI";
+const NAK_OPTIONS: [(&str, Kind); 1] =
+    [("delay", Kind::Integer("time.Duration", i64::MIN, i64::MAX))];
+
+/// The reason given when the server itself terminates a message.
+pub(super) const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
+/// As [`DELETED_BY_LIMITS`], for one message that was removed.
+pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
+
+/// The delivery that an ack subject identifies.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Named {
+    pub(super) stream: StreamSequence,
+    pub(super) consumer: ConsumerSequence,
+    pub(super) deliveries: u64,
+}
+
+impl Named {
+    fn by(subject: &[u8]) -> Option<Named> {
+        let mut numbers = ack_numbers(subject)?;
+        let (deliveries, stream, consumer) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        Some(Named { stream: stream.into(), consumer: consumer.into(), deliveries })
+    }
+
+    pub(super) fn about(self) -> AboutDelivery {
+        AboutDelivery {
+            consumer_seq: self.consumer.get(),
+            stream_seq: self.stream.get(),
+            deliveries: self.deliveries,
+        }
+    }
+}
+
+impl Consumer {
+    /// Handles an acknowledgement of any kind. `subject` is the message's reply subject; `reply` is where the
+    /// client wants a confirmation, or empty. `payload` excludes headers.
+    pub fn ack(&mut self, turn: &mut Turn<'_>, subject: &[u8], reply: &[u8], payload: &[u8]) {
+        if self.closed {
+            return;
+        }
+        if self.config().inactive_threshold > 0 {
+            self.record_use(turn.now);
+        }
+        let named = Named::by(subject).unwrap_or_default();
+        let is_confirmed = match payload {
+            b"" | b"+ACK" | b"+OK" => self.acknowledge(turn, named, true),
+            PROGRESS => {
+                self.progress_update(named.stream, turn.now);
+                true
+            }
+            _ if payload.starts_with(NEXT) => {
+                self.acknowledge(turn, named, true);
+                self.pull(turn, reply, b"", &payload[NEXT.len()..]);
+                false
+            }
+            _ if payload.starts_with(NAK) => {
+                self.nak(named, &payload[NAK.len()..], turn.now);
+                true
+            }
+            _ if payload.starts_with(TERM) => {
+                let reason = String::from_utf8_lossy(payload[TERM.len()..].trim_ascii());
+                !self.dead_letter_terminated(named, &reason, reply, turn.now)
+                    && self.terminate(turn, named, reason.into_owned())
+            }
+            _ => true,
+        };
+        if is_confirmed && !named.stream.is_zero() {
+            self.confirm(reply);
+        }
+        self.publish_dead_letters(turn);
+        self.check_invariants();
+    }
+
+    /// Takes an acknowledgement; returns whether it may be confirmed.
+    pub(super) fn acknowledge(&mut self, turn: &mut Turn<'_>, named: Named, sample: bool) -> bool {
+        let Named { stream, consumer, .. } = named;
+        // Flow control acknowledges the last delivery that the client has seen, which may arrive late.
+        if stream >= self.progress.next_stream && !self.config().flow_control {
+            let last = turn.store.fast_state().last_seq;
+            if stream > last {
+                self.warn(format!(
+                    "JetStream consumer '{} > {} > {}' ACK sequence {stream} past last stream sequence of {last}",
+                    self.context.account, self.stream(), self.name()
+                ));
+            }
+            return false;
+        }
+        let unblocks = self.is_at_max_ack_pending();
+        let was_delivered;
+        let consumer = match self.config().ack_policy {
+            AckPolicy::None => return false,
+            AckPolicy::Explicit => {
+                // What was never delivered here may be another consumer's.
+                was_delivered = self.progress.pending.contains_key(&stream)
+                    || self.progress.redelivered.contains_key(&stream);
+                self.acknowledge_one(named, sample, turn.now).unwrap_or(consumer)
+            }
+            AckPolicy::All | AckPolicy::FlowControl => {
+                // What was never delivered cannot be acknowledged, whatever the client says.
+                let delivered = self.progress.delivered();
+                let floor = SequencePair {
+                    consumer: consumer.min(delivered.consumer),
+                    stream: stream.min(delivered.stream),
+                };
+                let current = self.progress.floor;
+                if floor.consumer <= current.consumer || floor.stream <= current.stream {
+                    return true;
+                }
+                let acknowledged = self.progress.acknowledge_up_to(floor);
+                self.redelivery.keep_from(floor.stream.next());
+                self.record_acked(floor.consumer, floor.stream, turn.now);
+                // The store and the replicas ignore that if the message is not pending for them.
+                if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream)
+                {
+                    self.record_acked(floor.consumer, last, turn.now);
+                }
+                self.release_all(acknowledged);
+                self.ready |= unblocks;
+                return true;
+            }
+        };
+        self.record_acked(consumer, stream, turn.now);
+        if was_delivered {
+            self.release(stream, stream);
+        }
+        self.ready |= unblocks;
+        true
+    }
+
+    /// Takes one message off what is pending; returns the number of its first delivery.
+    fn acknowledge_one(
+        &mut self,
+        named: Named,
+        sample: bool,
+        now: Timestamp,
+    ) -> Option<ConsumerSequence> {
+        let pending = self.progress.pending.remove(&named.stream);
+        if let Some(pending) = pending {
+            if sample && self.is_sampled() {
+                let ack_time = now.nanos().saturating_sub(pending.timestamp.nanos());
+                self.advise(Event::Acked { delivery: named.about(), ack_time }, now);
+            }
+            self.progress.raise_floor(pending.sequence, named.stream);
+            self.forget_pending(named.stream);
+        }
+        self.progress.redelivered.remove(&named.stream);
+        self.redelivery.remove(named.stream);
+        pending.map(|pending| pending.sequence)
+    }
+
+    fn is_sampled(&mut self) -> bool {
+        match self.config().sample_percent() {
+            0 => false,
+            100.. => true,
+            // One in a hundred more than asked for, as in the reference.
+            percent => self.random.below(100) <= percent,
+        }
+    }
+
+    /// Handles `+WPI`: restarts the ack wait.
+    fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
+        if !self.is_parked(stream)
+            && let Some(pending) = self.progress.pending.set_time(stream, now)
+        {
+            self.record_delivered(pending.sequence, stream, 1, now, now);
+        }
+    }
+
+    /// Handles `-NAK`: redelivers the message, now or after a delay.
+    fn nak(&mut self, named: Named, argument: &[u8], now: Timestamp) {
+        let Named { stream, consumer, .. } = named;
+        let is_known = consumer > self.progress.floor.consumer
+            && consumer <= self.progress.next_consumer
+            && self.progress.pending.contains_key(&stream);
+        if !is_known || self.is_parked(stream) {
+            return;
+        }
+        self.advise(Event::Nak(named.about()), now);
+        if self.dead_letter_if_exhausted(stream, now) {
+            return;
+        }
+        let argument = argument.trim_ascii();
+        if !argument.is_empty() {
+            if let Some(delay) = nak_delay(argument) {
+                self.delay_redelivery(stream, delay, now);
+                return;
+            }
+            let shown = parser::compat::quote::quote(argument);
+            self.warn(format!(
+                "JetStream consumer '{} > {} > {}' bad NAK delay value: {shown}",
+                self.context.account,
+                self.stream(),
+                self.name()
+            ));
+        }
+        self.redelivery.push(stream);
+        self.ready = true;
+    }
+
+    /// Delivers a pending message again after `delay` nanoseconds.
+    fn delay_redelivery(&mut self, stream: StreamSequence, delay: i64, now: Timestamp) {
+        self.redelivery.remove(stream);
+        let count = self.progress.redeliveries(stream).saturating_add(1);
+        let ack_wait = self.config().ack_wait;
+        // Shift the timestamp so that the ack wait expires after the delay.
+        let nanos = now.nanos().saturating_sub(ack_wait).saturating_add(delay);
+        // Time 0 would mark it as held.
+        let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
+        let Some(pending) = self.progress.pending.set_time(stream, timestamp) else { return };
+        self.record_delivered(pending.sequence, stream, count, timestamp, now);
+        self.expect_ack(stream, timestamp);
+    }
+
+    /// Handles `+TERM`: stops redelivery. Returns whether it may be confirmed.
+    fn terminate(&mut self, turn: &mut Turn<'_>, named: Named, reason: String) -> bool {
+        let is_confirmed = self.acknowledge(turn, named, false);
+        self.advise(Event::Terminated { delivery: named.about(), reason }, turn.now);
+        is_confirmed
+    }
+
+    /// Gives up a pending message that is gone from the stream.
+    pub(super) fn terminate_gone(
+        &mut self,
+        turn: &mut Turn<'_>,
+        stream: StreamSequence,
+        reason: &str,
+    ) {
+        let Some(pending) = self.progress.pending.get(&stream) else { return };
+        let deliveries = self.progress.redeliveries(stream).max(1);
+        let named = Named { stream, consumer: pending.sequence, deliveries };
+        if self.is_held(stream) {
+            // No client has got it, so there is no delivery to report as terminated.
+            self.acknowledge(turn, named, false);
+            return;
+        }
+        let is_first = self.progress.pending.first_key_value().is_some_and(|(at, _)| *at == stream);
+        let is_alone = is_first && self.progress.redelivered.range(..stream).next().is_none();
+        if self.config().ack_policy == AckPolicy::Explicit || is_alone {
+            self.terminate(turn, named, reason.to_owned());
+            return;
+        }
+        // Acknowledging it would acknowledge those before it, which were not deleted. The
+        // reference does that, and so forgets messages that nobody acknowledged.
+        self.ready |= self.is_at_max_ack_pending();
+        self.progress.pending.remove(&stream);
+        self.forget_pending(stream);
+        self.progress.redelivered.remove(&stream);
+        self.redelivery.remove(stream);
+        self.record_dropped(&[stream]);
+        if is_first {
+            self.progress.raise_floor(pending.sequence, stream);
+            self.record_floor();
+        }
+        let delivery = named.about();
+        self.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
+    }
+
+    /// Treats a flow control reply as an acknowledgement, for that ack policy.
+    pub(super) fn acknowledge_by_flow_control(
+        &mut self,
+        turn: &mut Turn<'_>,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+    ) {
+        let named = Named { stream, consumer, deliveries: 1 };
+        self.acknowledge(turn, named, false);
+    }
+}
+
+/// The delay a NAK asks for in nanoseconds: an object with `delay`, or a duration.
+fn nak_delay(argument: &[u8]) -> Option<i64> {
+    if argument.first() != Some(&b'{') {
+        return duration::parse(argument);
+    }
+    let mut delay = 0;
+    json_read::decode(argument, "ConsumerNakOptions", &NAK_OPTIONS, &mut |_, value| {
+        if let Value::Integer(nanos) = value {
+            delay = nanos;
+        }
+    })
+    .ok()
+    .map(|()| delay)
+}

@@ -1,0 +1,96 @@
+//! Handles steps of the wall clock: all timers are shifted, so that requests, heartbeats and ack waits keep their
+//! duration. Only `pause_until` is an absolute time and stays.
+//!
+//! The log and the snapshots of a replicated consumer carry times of the leader's clock, which may be ahead of this
+//! server's: the clocks differ, or this server's was set back since. Each replica converts them, or it would redeliver
+//! late when it leads. It cannot simply cut them off at the present, because a NAK with a delay is recorded as a
+//! delivery in the future.
+
+use super::pending_scan::Pass;
+use super::replicated::CommittedState;
+use super::{Consumer, Mode};
+use crate::consumer::store::pending_map::NEVER_DELIVERED;
+use crate::consumer::store::state::ConsumerState;
+use crate::store::error::StoreResult;
+use crate::types::ConsumerSequence;
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
+
+impl CommittedState {
+    /// Learns how far the leader's clock is ahead from a delivery. One with a new consumer sequence carries the
+    /// leader's present; a NAK repeats an earlier sequence.
+    pub(super) fn compare_clocks(
+        &mut self,
+        delivery: ConsumerSequence,
+        at: Timestamp,
+        now: Timestamp,
+    ) {
+        let is_new = self.store.state().is_ok_and(|state| delivery > state.delivered.consumer);
+        if is_new && at != NEVER_DELIVERED {
+            self.clock_offset = now.nanos().saturating_sub(at.nanos()).min(0);
+        }
+    }
+
+    fn clock_stepped(&mut self, nanos: i64) {
+        if self.asleep {
+            self.clock_offset = self.clock_offset.saturating_add(nanos).min(0);
+        }
+        self.encoded = None;
+        self.store.shift_pending(nanos);
+    }
+}
+
+impl Consumer {
+    /// Takes over the state of a snapshot that was `written` at that time of its writer's clock, or later.
+    ///
+    /// # Errors
+    /// The state is inconsistent.
+    pub fn restore_snapshot(
+        &mut self,
+        mut state: ConsumerState,
+        written: Option<Timestamp>,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        if let (Some(agreement), Some(written)) = (&mut self.agreement, written) {
+            agreement.clock_offset = now.nanos().saturating_sub(written.nanos()).min(0);
+            state.pending.shift(agreement.clock_offset);
+        }
+        self.restore_agreement(state)
+    }
+
+    /// The wall clock was set.
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(self.last_delivery.iter_mut().chain(&mut self.last_ack));
+        step.shift(self.pending_deadline.iter_mut().chain(&mut self.delete_deadline));
+        if let Some(pacing) = &mut self.pacing {
+            pacing.clock_stepped(step);
+        }
+        if let Some(letters) = &mut self.dead_letters {
+            letters.clock_stepped(step);
+        }
+        match &mut self.mode {
+            Mode::Push(push) => step.shift(&mut push.heartbeat),
+            Mode::Pull(pull) => {
+                pull.waiting.clock_stepped(step);
+                step.shift([&mut pull.last_used, &mut pull.last_checked]);
+                if let Some(pin) = &mut pull.pin {
+                    step.shift([&mut pin.since].into_iter().chain(&mut pin.deadline));
+                }
+            }
+        }
+        self.store.clock_stepped(step);
+        for pass in &mut self.passes {
+            if let Pass::FindActivity { latest, .. } = pass {
+                step.shift([latest]);
+            }
+        }
+        let mut nanos = 0;
+        step.shift_nanos([&mut nanos]);
+        if let Some(agreement) = &mut self.agreement {
+            agreement.clock_stepped(nanos);
+        }
+        self.progress.pending.shift(nanos);
+        // After a restart the times on disk are compared with the clock as it is now.
+        self.store.shift_pending(nanos);
+    }
+}

@@ -1,0 +1,90 @@
+//! Settings of a consumer that the reference does not have (docs/extensions.md).
+//!
+//! They are metadata, because a Go server takes a consumer with an unknown field offline. A request
+//! with an invalid value is refused. An invalid value that a Go server stored counts as not set.
+
+use crate::api::error::{ApiError, ErrorKind};
+use crate::config::{AckPolicy, ConsumerConfig, StreamConfig};
+use sublist::subject;
+
+/// Metadata key: the subject to which messages are published at `max_deliver` or TERM.
+pub const DEAD_LETTER_SUBJECT: &str = "dead_letter_subject";
+/// Metadata key: how many messages of one subject may be unacknowledged.
+pub const MAX_ACK_PENDING_PER_SUBJECT: &str = "max_ack_pending_per_subject";
+/// Metadata key: how many messages may wait for earlier ones of their subjects.
+pub const MAX_HELD_MESSAGES: &str = "max_held_messages";
+
+/// Every held message adds about 10 bytes to the consumer's state, which is written as a whole.
+const DEFAULT_MAX_HELD: u32 = 65_536;
+/// The highest value of either number.
+const MAX_COUNT: u32 = 1_000_000;
+/// Keeps the control line of a dead letter below the limit of routes and leafnodes.
+const MAX_SUBJECT_LEN: usize = 1024;
+
+impl ConsumerConfig {
+    /// Where dead letters go, if the consumer has a valid subject for them.
+    pub fn dead_letter_subject(&self) -> Option<&str> {
+        self.extension(DEAD_LETTER_SUBJECT).filter(|subject| is_dead_letter_subject(subject))
+    }
+
+    /// How many messages of one subject may be unacknowledged; `None` for any number.
+    pub fn max_ack_pending_per_subject(&self) -> Option<u32> {
+        self.extension(MAX_ACK_PENDING_PER_SUBJECT).and_then(count)
+    }
+
+    /// How many messages may wait for earlier ones of their subjects.
+    pub fn max_held_messages(&self) -> u32 {
+        self.extension(MAX_HELD_MESSAGES).and_then(count).unwrap_or(DEFAULT_MAX_HELD)
+    }
+
+    /// Both features settle messages one by one, which other ack policies cannot express.
+    fn extension(&self, key: &str) -> Option<&str> {
+        self.metadata.get(key).filter(|_| self.ack_policy == AckPolicy::Explicit)
+    }
+}
+
+fn count(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|count| (1..=MAX_COUNT).contains(count))
+}
+
+/// The server publishes dead letters with its own rights, so subjects of APIs (`$…`) are excluded.
+fn is_dead_letter_subject(text: &str) -> bool {
+    text.len() <= MAX_SUBJECT_LEN
+        && !text.starts_with('$')
+        && !text.starts_with("_GR_.")
+        && !text.starts_with("_R_.")
+        && !text.contains(|c: char| c.is_whitespace() || c.is_control())
+        && subject::is_valid_publish_subject(text.as_bytes())
+}
+
+/// Checks the settings in a requested configuration.
+///
+/// # Errors
+/// `10012` with the key and what is wrong with its value.
+pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
+    let refuse = |key: &str, problem: &str| {
+        Err(ErrorKind::ConsumerCreate.with(format!("metadata {key} {problem}")))
+    };
+    for key in [DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES] {
+        let Some(value) = config.metadata.get(key) else { continue };
+        if config.ack_policy != AckPolicy::Explicit {
+            return refuse(key, "requires ack policy explicit");
+        }
+        if key != DEAD_LETTER_SUBJECT && count(value).is_none() {
+            return refuse(key, &format!("must be a number from 1 to {MAX_COUNT}"));
+        }
+    }
+    let Some(target) = config.metadata.get(DEAD_LETTER_SUBJECT) else { return Ok(()) };
+    if !is_dead_letter_subject(target) {
+        return refuse(DEAD_LETTER_SUBJECT, "must be a literal subject that is not reserved");
+    }
+    let covers = |filter: &str| subject::match_literal(target.as_bytes(), filter.as_bytes());
+    let is_consumed = config.filters().next().is_none() || config.filters().any(covers);
+    if is_consumed && stream.subjects.iter().any(|subject| covers(subject)) {
+        return refuse(
+            DEAD_LETTER_SUBJECT,
+            "forms a cycle: the consumer would get its dead letters",
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,103 @@
+//! What a consumer asks its driver to do.
+
+use super::ack_all::Acknowledged;
+use super::advisory::Advisory;
+use super::dead_letters::DeadLetter;
+use super::replicated::ConsumerOp;
+use crate::store::message::StoredMessage;
+use crate::types::StreamSequence;
+use bytes::Bytes;
+
+/// An instruction to the driver. Effects must be carried out in order.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum ConsumerEffect {
+    /// Deliver a message of the stream.
+    Deliver(Delivery),
+    /// Send a status, a heartbeat, a flow control request, or the empty confirmation of an
+    /// acknowledgement. It has no payload.
+    Send {
+        /// Where it is sent; also the subject the receiver sees.
+        subject: Bytes,
+        /// The reply subject, empty for none.
+        reply: Bytes,
+        /// The header block, empty for none.
+        header: Bytes,
+    },
+    /// Publish a dead letter.
+    DeadLetter(Box<DeadLetter>),
+    /// Subscribe to this subject in place of the previous one, or to none, and pass its messages to
+    /// [`Consumer::dead_letter_replied`](super::Consumer::dead_letter_replied).
+    DeadLetterReplies(Option<String>),
+    /// Publish an advisory, if anybody listens.
+    Advisory(Box<Advisory>),
+    /// These messages are acknowledged, so the stream may remove those that no other consumer needs. Only emitted
+    /// for interest and work-queue streams.
+    Acked {
+        /// The first of them.
+        first: StreamSequence,
+        /// The last of them.
+        last: StreamSequence,
+    },
+    /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits it too.
+    AckedMany(Box<Acknowledged>),
+    /// The consumer's filters changed, so the stream must recheck which messages are needed. Only emitted for
+    /// interest streams.
+    InterestChanged {
+        /// The first message to look at.
+        from: StreamSequence,
+    },
+    /// Propose this operation to the RAFT group. Later effects wait until it is committed.
+    Propose(ConsumerOp),
+    /// The inactive threshold has passed: delete the consumer.
+    Delete,
+    /// A warning for the log.
+    Warn(String),
+    /// An error for the log.
+    Error(String),
+}
+
+/// A message on its way to a client.
+///
+/// Subject, header and payload are parts of the stored message: nothing was copied, unless the
+/// consumer adds to the header.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Delivery {
+    /// By which subject it is routed: the deliver subject, or the reply of a pull request.
+    pub to: Bytes,
+    /// Where the client acknowledges it.
+    pub reply: Bytes,
+    /// The header, when it is not the stored one.
+    pub(super) header: Option<Bytes>,
+    /// Whether the payload is left out.
+    pub(super) headers_only: bool,
+    /// The stored message.
+    pub message: StoredMessage,
+}
+
+impl Delivery {
+    /// The subject the client sees: the one the message was stored under.
+    pub fn subject(&self) -> &[u8] {
+        self.message.subject()
+    }
+
+    /// The header block the client sees; empty for none.
+    pub fn header(&self) -> &[u8] {
+        self.header.as_deref().unwrap_or_else(|| self.message.header())
+    }
+
+    /// The payload the client sees.
+    pub fn payload(&self) -> &[u8] {
+        if self.headers_only { &[] } else { self.message.payload() }
+    }
+
+    /// The header as a shared slice.
+    pub fn header_bytes(&self) -> Bytes {
+        self.header.clone().unwrap_or_else(|| self.message.header_bytes())
+    }
+
+    /// The payload as a shared slice.
+    pub fn payload_bytes(&self) -> Bytes {
+        if self.headers_only { Bytes::new() } else { self.message.payload_bytes() }
+    }
+}

@@ -1,0 +1,158 @@
+//! Counting a consumer's pending messages. Counting by subject is slow in a large stream, so the
+//! driver runs it on another thread.
+//!
+//! After a change that cannot be tracked incrementally, [`Consumer::needs_task`] asks for a recount and
+//! [`Consumer::take_count`] takes the result. A count needed for an API response is computed before the request is
+//! applied: [`Consumer::prepare_count`].
+
+use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::start::MAX_START;
+use super::subject_order::IndexState;
+use super::{Consumer, Turn};
+use crate::config::{ConsumerConfig, DeliverPolicy};
+use crate::store::error::StoreResult;
+use crate::store::filter::SubjectFilter;
+use crate::store::{Pending, Store};
+use crate::stream::LARGE;
+use crate::types::StreamSequence;
+
+/// Which messages are to be counted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Count {
+    from: StreamSequence,
+    filter: SubjectFilter,
+    last_per_subject: bool,
+}
+
+/// The result of a count.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Counted {
+    count: Count,
+    pending: StoreResult<Pending>,
+}
+
+impl Count {
+    /// Counts them.
+    pub fn of(self, store: &mut dyn Store) -> Counted {
+        let pending = store.num_pending(self.from, &self.filter, self.last_per_subject);
+        Counted { count: self, pending }
+    }
+
+    /// Counts for several consumers, reusing the result for consecutive identical counts.
+    pub fn all(wanted: Vec<(u64, Count)>, store: &mut dyn Store) -> Vec<(u64, Counted)> {
+        let mut all: Vec<(u64, Counted)> = Vec::with_capacity(wanted.len());
+        for (consumer, count) in wanted {
+            let same = all.last().filter(|(_, last)| last.count == count);
+            let counted = same.map(|(_, last)| last.clone()).unwrap_or_else(|| count.of(store));
+            all.push((consumer, counted));
+        }
+        all
+    }
+
+    /// Whether that may take long, or wait for a task that has the store.
+    pub fn takes_long(&self, store: &dyn Store) -> bool {
+        let is_by_subject = !self.filter.is_all() || self.last_per_subject;
+        store.is_leased() || (is_by_subject && store.fast_state().messages >= LARGE)
+    }
+}
+
+impl Consumer {
+    fn count_from(&self, from: StreamSequence) -> Count {
+        let last_per_subject = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
+        Count { from, filter: self.filter.clone(), last_per_subject }
+    }
+
+    /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before anything else happens
+    /// to the consumer or its stream.
+    pub fn needs_task(&self) -> bool {
+        (self.uncounted || self.index_state == IndexState::Wanted) && !self.closed
+    }
+
+    /// The count that the driver should run, if any.
+    pub fn wanted_count(&self) -> Option<Count> {
+        (self.uncounted && !self.closed).then(|| self.count_from(self.progress.next_stream))
+    }
+
+    /// Applies the result of [`Consumer::wanted_count`], unless the consumer wants another by now.
+    pub fn take_count(&mut self, counted: Counted) {
+        if self.wanted_count().is_some_and(|wanted| wanted == counted.count) {
+            self.set_count(counted);
+        }
+    }
+
+    fn set_count(&mut self, counted: Counted) {
+        self.uncounted = false;
+        self.set_pending(counted.pending);
+    }
+
+    /// The count needed for an update to `config`, if that changes the filters.
+    pub fn count_of_update(&self, config: &ConsumerConfig) -> Option<Count> {
+        let filter = SubjectFilter::any(config.filters());
+        if filter == self.filter {
+            return None;
+        }
+        let starts_anew = config.sourcing && !config.direct;
+        let from = if starts_anew { self.restart(None) } else { self.progress.next_stream };
+        Some(Count { filter, ..self.count_from(from) })
+    }
+
+    /// The count needed for a reset to `sequence`.
+    pub fn count_of_reset(&self, sequence: Option<StreamSequence>) -> Count {
+        self.count_from(self.restart(sequence))
+    }
+
+    /// The first sequence to deliver after a reset.
+    pub(super) fn restart(&self, sequence: Option<StreamSequence>) -> StreamSequence {
+        let first = sequence.unwrap_or_else(|| self.progress.floor.stream.next());
+        first.clamp(StreamSequence::new(1), MAX_START)
+    }
+
+    /// Supplies the count for the next update or reset in advance; `None` clears it.
+    pub fn prepare_count(&mut self, counted: Option<Counted>) {
+        self.prepared = counted.map(Box::new);
+    }
+
+    /// Counts the messages to be delivered anew, or has the driver do it where that takes long.
+    pub(super) fn recount(&mut self, turn: &mut Turn<'_>) {
+        let count = self.count_from(self.progress.next_stream);
+        if let Some(prepared) = self.prepared.as_ref().filter(|known| known.count == count) {
+            let counted = Counted::clone(prepared);
+            self.set_count(counted);
+        } else if count.takes_long(turn.store) {
+            self.uncounted = true;
+        } else {
+            self.count_pending(turn);
+        }
+    }
+
+    /// Counts the messages to be delivered anew.
+    pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
+        let counted = self.count_from(self.progress.next_stream).of(turn.store);
+        self.set_count(counted);
+    }
+
+    fn set_pending(&mut self, pending: StoreResult<Pending>) {
+        match pending {
+            Ok(pending) => {
+                self.num_pending = i64::try_from(pending.total).unwrap_or(i64::MAX);
+                self.counted_through = pending.valid_through;
+            }
+            Err(error) => {
+                let text = format!(
+                    "JetStream consumer '{} > {} > {}' could not count its messages: {error}",
+                    self.context.account,
+                    self.stream(),
+                    self.name()
+                );
+                self.warn(text);
+            }
+        }
+    }
+
+    /// The number of entries that one call checks when messages are removed.
+    pub fn deliveries_under_way(&self) -> usize {
+        let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len());
+        let lengths = [self.progress.pending.len(), self.progress.redelivered.len(), listed];
+        lengths.into_iter().map(|len| len.min(MAX_CHECKED_PER_TURN)).sum()
+    }
+}

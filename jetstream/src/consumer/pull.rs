@@ -1,0 +1,278 @@
+//! Handling of pull requests.
+
+use super::pull_request::PullRequest;
+use super::wait_queue::{Served, WaitingRequest};
+use super::{Consumer, Mode, Pull, ReplyInterest, Turn};
+use crate::config::PriorityPolicy;
+use crate::duration;
+use crate::headers;
+use crate::util::time::Timestamp;
+use bytes::Bytes;
+use std::time::Duration;
+
+/// The shortest interval between searches of a full queue for expired requests.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Each expiry or heartbeat visits all waiting requests, so the next visit waits this long for each of
+/// them: 10 ms at the default `max_waiting`.
+const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
+
+/// The highest rank number of a request.
+const MAX_PRIORITY: i64 = 9;
+
+/// The status line for a refused request.
+type Refusal = String;
+
+impl Pull {
+    /// When to look for expired requests and due heartbeats.
+    pub(super) fn next_check(&self) -> Option<Timestamp> {
+        let due = self.waiting.deadline()?;
+        let others = u32::try_from(self.waiting.len().saturating_sub(1)).unwrap_or(u32::MAX);
+        Some(due.max(self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)))
+    }
+}
+
+impl Consumer {
+    /// A client asks for messages, or sent `+NXT`: `reply` is where they go. A request without
+    /// one is ignored.
+    pub fn pull(&mut self, turn: &mut Turn<'_>, reply: &[u8], header: &[u8], body: &[u8]) {
+        if reply.is_empty() || self.closed {
+            return;
+        }
+        if let Err(refusal) = self.take_request(turn, reply, header, body) {
+            let header = format!("NATS/1.0 {refusal}\r\n\r\n");
+            self.send_status(Bytes::copy_from_slice(reply), header);
+        }
+        self.check_invariants();
+    }
+
+    fn take_request(
+        &mut self,
+        turn: &mut Turn<'_>,
+        reply: &[u8],
+        header: &[u8],
+        body: &[u8],
+    ) -> Result<(), Refusal> {
+        if self.config().is_push() {
+            return Err("409 Consumer is push based".to_owned());
+        }
+        if crate::api::level::exceeds_level(header) {
+            return Err("412 Required Api Level".to_owned());
+        }
+        let request =
+            PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
+        self.check_request(&request)?;
+        self.check_group(&request, turn.now)?;
+        self.make_room(turn);
+        if request.no_wait {
+            self.check_no_wait(turn, &request)?;
+        }
+        let now = turn.now;
+        let next_heartbeat =
+            (!request.heartbeat.is_zero()).then(|| now.saturating_add(request.heartbeat));
+        let waiting = WaitingRequest {
+            reply: Bytes::copy_from_slice(reply),
+            remaining: request.batch,
+            delivered: 0,
+            bytes: request.max_bytes.max(0),
+            expires: request.deadline(now),
+            received: now,
+            heartbeat: request.heartbeat,
+            next_heartbeat,
+            no_wait: request.no_wait,
+            priority: request.priority,
+        };
+        let Some(pull) = self.as_pull() else { return Ok(()) };
+        if pull.waiting.add(waiting).is_err() {
+            // A client with heartbeats notices by itself, and should not retry at once.
+            let is_notified = request.heartbeat.is_zero();
+            return if is_notified { Err("409 Exceeded MaxWaiting".to_owned()) } else { Ok(()) };
+        }
+        pull.last_used = now;
+        self.ready = true;
+        Ok(())
+    }
+
+    fn as_pull(&mut self) -> Option<&mut Pull> {
+        match &mut self.mode {
+            Mode::Pull(pull) => Some(pull),
+            Mode::Push(_) => None,
+        }
+    }
+
+    /// Checks a request against the consumer's limits.
+    fn check_request(&self, request: &PullRequest) -> Result<(), Refusal> {
+        let config = self.config();
+        if config.max_batch > 0 && request.batch > config.max_batch {
+            return Err(format!("409 Exceeded MaxRequestBatch of {}", config.max_batch));
+        }
+        if config.max_expires > 0
+            && request.expires.is_some_and(|expires| expires > config.max_expires)
+        {
+            let limit = duration::format(config.max_expires);
+            return Err(format!("409 Exceeded MaxRequestExpires of {limit}"));
+        }
+        if config.max_bytes > 0 && request.max_bytes > config.max_bytes {
+            return Err(format!("409 Exceeded MaxRequestMaxBytes of {}", config.max_bytes));
+        }
+        Ok(())
+    }
+
+    /// Checks how a request takes part in a priority group, and keeps a pin alive.
+    fn check_group(&mut self, request: &PullRequest, now: Timestamp) -> Result<(), Refusal> {
+        let Some(group) = &request.priority else { return Ok(()) };
+        let policy = self.config().priority_policy;
+        let bad = |text: &str| Err(format!("400 Bad Request - {text}"));
+        let has_minimum = group.min_pending != 0 || group.min_ack_pending != 0;
+        if has_minimum && policy != PriorityPolicy::Overflow {
+            return bad("Not a Overflow Priority consumer");
+        }
+        if !group.id.is_empty() && policy != PriorityPolicy::PinnedClient {
+            return bad("Not a Pinned Client Priority consumer");
+        }
+        if !(0..=MAX_PRIORITY).contains(&group.priority) {
+            return bad("Priority must be between 0 and 9");
+        }
+        if policy == PriorityPolicy::None {
+            return Ok(());
+        }
+        if group.group.is_empty() {
+            return bad("Priority Group missing");
+        }
+        if !self.config().priority_groups.contains(&group.group) {
+            return bad("Invalid Priority Group");
+        }
+        let pinned = self.pinned_id();
+        if pinned.is_empty() || group.id.is_empty() {
+            return Ok(());
+        }
+        if group.id != pinned {
+            return Err("423 Nats-Pin-Id mismatch".to_owned());
+        }
+        self.keep_pin(&group.group, now);
+        Ok(())
+    }
+
+    /// Drops expired requests if the queue is full.
+    fn make_room(&mut self, turn: &Turn<'_>) {
+        let now = turn.now;
+        let Some(pull) = self.as_pull() else { return };
+        let is_due = now.saturating_since(pull.last_checked) > MIN_CHECK_INTERVAL;
+        if pull.waiting.is_full() && is_due {
+            self.check_waiting(turn.interest, now, false);
+        }
+    }
+
+    /// Refuses a `no_wait` request that cannot get any message.
+    fn check_no_wait(&mut self, turn: &Turn<'_>, request: &PullRequest) -> Result<(), Refusal> {
+        let queued = u64::try_from(self.redelivery.len()).unwrap_or(u64::MAX);
+        let available = self.num_pending().saturating_add(queued);
+        let refusal = if available == 0 {
+            request.expires.is_none().then_some("404 No Messages")
+        } else {
+            let wanted = self.check_waiting(turn.interest, turn.now, false);
+            let is_short = i64::try_from(available).is_ok_and(|available| available < wanted);
+            is_short.then_some("408 Requests Pending")
+        };
+        let Some(refusal) = refusal else { return Ok(()) };
+        if let Some(pull) = self.as_pull() {
+            pull.last_used = turn.now;
+        }
+        Err(refusal.to_owned())
+    }
+
+    /// Ends requests that have expired or lost interest, and sends heartbeats. `at_end` means that there is nothing
+    /// to deliver, so `no_wait` requests end too. Returns how many messages the remaining requests want.
+    pub(super) fn check_waiting(
+        &mut self,
+        interest: &dyn ReplyInterest,
+        now: Timestamp,
+        at_end: bool,
+    ) -> i64 {
+        let heartbeat = self.heartbeat_header();
+        let Mode::Pull(pull) = &mut self.mode else { return 0 };
+        pull.last_checked = now;
+        let effects = &mut self.effects;
+        let mut send = |request: &WaitingRequest, header: String| {
+            effects.push_back(status(request.reply.clone(), header));
+        };
+        pull.waiting.retain(|request| {
+            if request.has_expired(now) {
+                send(request, ended(request, "408 Request Timeout"));
+                return false;
+            }
+            if at_end && request.no_wait && (request.expires.is_none() || request.delivered > 0) {
+                send(request, "NATS/1.0 404 No Messages\r\n\r\n".to_owned());
+                return false;
+            }
+            let age = now.saturating_since(request.received);
+            if !interest.has_interest(&request.reply, age) {
+                return false;
+            }
+            if let Some(due) = request.next_heartbeat
+                && due <= now
+            {
+                send(request, heartbeat.clone());
+                request.next_heartbeat = Some(now.saturating_add(request.heartbeat));
+            }
+            true
+        });
+        pull.waiting.wanted()
+    }
+
+    /// Silently drops the requests with this reply subject, which reaches nobody.
+    pub(super) fn drop_requests(&mut self, reply: &[u8]) {
+        if let Mode::Pull(pull) = &mut self.mode {
+            pull.waiting.retain(|request| request.reply != reply);
+        }
+    }
+
+    /// Tells the client how a request ended, and what was left of it.
+    pub(super) fn end_request(&mut self, request: &WaitingRequest, reason: &str) {
+        self.send_status(request.reply.clone(), ended(request, reason));
+    }
+
+    /// A request got a message: if that was the last and more bytes were asked for, says so.
+    pub(super) fn finish_request(&mut self, served: Served) {
+        if served.remaining <= 0 && served.bytes > 0 {
+            let header = counts("409 Batch Completed", served.remaining, served.bytes);
+            self.send_status(served.reply, header);
+        }
+    }
+
+    /// The header of a heartbeat: where the consumer is.
+    pub(super) fn heartbeat_header(&self) -> String {
+        let delivered = self.progress.delivered();
+        format!(
+            "NATS/1.0 100 Idle Heartbeat\r\n{}: {}\r\n{}: {}\r\n\r\n",
+            headers::LAST_CONSUMER,
+            delivered.consumer,
+            headers::LAST_STREAM,
+            delivered.stream
+        )
+    }
+
+    /// Ends all requests because the server stops.
+    pub(super) fn end_all_requests(&mut self, header: impl Fn(&WaitingRequest) -> String) {
+        let Mode::Pull(pull) = &mut self.mode else { return };
+        for request in pull.waiting.drain() {
+            let header = header(&request);
+            self.effects.push_back(status(request.reply, header));
+        }
+    }
+}
+
+fn status(subject: Bytes, header: String) -> super::ConsumerEffect {
+    super::ConsumerEffect::Send { subject, reply: Bytes::new(), header: Bytes::from(header) }
+}
+
+fn counts(reason: &str, remaining: i64, bytes: i64) -> String {
+    format!(
+        "NATS/1.0 {reason}\r\nNats-Pending-Messages: {remaining}\r\nNats-Pending-Bytes: {bytes}\r\n\r\n"
+    )
+}
+
+/// The header that tells how a request ended.
+pub(super) fn ended(request: &WaitingRequest, reason: &str) -> String {
+    counts(reason, request.remaining, request.bytes)
+}

@@ -1,0 +1,311 @@
+//! A consumer with replicas on several servers.
+//!
+//! The leader delivers and proposes every change of state ([`ConsumerEffect::Propose`]); its driver holds back what
+//! follows from a change until the RAFT group has committed it. Every replica keeps the committed state
+//! ([`Consumer::apply_committed`]), and the next leader starts from it. Followers are asleep: they do nothing else.
+
+use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::{Acknowledged, Consumer, ConsumerEffect, Mode};
+use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy};
+use crate::consumer::store::ConsumerStore;
+use crate::consumer::store::pending_map::moved;
+use crate::consumer::store::state::ConsumerState;
+use crate::store::error::StoreResult;
+use crate::types::{ConsumerSequence, StreamSequence};
+use crate::util::time::Timestamp;
+use crate::util::work_counter;
+use bytes::Bytes;
+use std::sync::{Arc, OnceLock};
+
+/// An operation in a consumer's RAFT log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConsumerOp {
+    /// A message was delivered.
+    Delivered {
+        /// The number of the delivery.
+        consumer: ConsumerSequence,
+        /// The message.
+        stream: StreamSequence,
+        /// How often it was delivered by now.
+        count: u64,
+        /// When.
+        timestamp: Timestamp,
+    },
+    /// A message was acknowledged.
+    Acked {
+        /// The number of its delivery.
+        consumer: ConsumerSequence,
+        /// The message.
+        stream: StreamSequence,
+    },
+    /// Delivery continues at this sequence.
+    Skip(StreamSequence),
+    /// A pull request is waiting at this reply subject, and is notified if the leader changes.
+    PullAdded(Bytes),
+    /// The pull request with this reply subject has ended.
+    PullRemoved(Bytes),
+    /// The consumer is reset to this sequence; the response goes to the reply subject.
+    Reset(StreamSequence, Bytes),
+}
+
+/// The place for a state that another thread encodes.
+type EncodedState = Arc<OnceLock<Bytes>>;
+
+/// The committed state of a replicated consumer.
+#[derive(Debug)]
+pub(super) struct CommittedState {
+    /// Its times are those of this server's clock.
+    pub(super) store: ConsumerStore,
+    /// This replica is a follower.
+    pub(super) asleep: bool,
+    /// Nanoseconds to add to a time of the leader's clock. Never positive: a leader whose clock is behind cannot be
+    /// told from an entry that is applied late.
+    pub(super) clock_offset: i64,
+    /// The encoding of `store`'s state, which a task fills in. Every change of the state drops it.
+    pub(super) encoded: Option<EncodedState>,
+}
+
+/// Whether an acknowledgement of all messages up to `last` covers too many for one turn.
+fn has_many(state: &ConsumerState, last: StreamSequence) -> bool {
+    state.pending.range(..=last).nth(MAX_CHECKED_PER_TURN).is_some()
+        || state.redelivered.range(..=last).nth(MAX_CHECKED_PER_TURN).is_some()
+}
+
+impl Consumer {
+    /// Makes the consumer replicated, as a follower if `asleep`. `state` is the committed state.
+    ///
+    /// # Errors
+    /// The state is inconsistent.
+    pub fn replicate(&mut self, state: Option<ConsumerState>, asleep: bool) -> StoreResult<()> {
+        let mut store = ConsumerStore::in_memory(self.name(), self.config().clone())?;
+        let is_known = state.is_some();
+        if let Some(state) = state {
+            store.force_update(state, Timestamp::ZERO)?;
+        }
+        self.agreement =
+            Some(Box::new(CommittedState { store, asleep, clock_offset: 0, encoded: None }));
+        if asleep {
+            return Ok(());
+        }
+        // The proposals for the starting state must precede the effects already queued.
+        let started = std::mem::take(&mut self.effects);
+        if !is_known {
+            self.propose(ConsumerOp::Skip(self.progress.next_stream));
+        } else if self.config().sourcing && self.progress.delivered().consumer.is_zero() {
+            self.propose(ConsumerOp::Reset(self.progress.floor.stream.next(), Bytes::new()));
+        } else if let Some(before) = self.committed_state() {
+            let dropped = self.dropped_since(before);
+            self.propose_drops(dropped);
+        }
+        self.effects.extend(started);
+        Ok(())
+    }
+
+    /// Proposes acknowledgements for messages that are pending in the store but were dropped because the stream
+    /// removed them. The log has no other operation for that.
+    pub(super) fn propose_dropped(&mut self) {
+        if self.agreement.is_some()
+            && let Ok(before) = self.store.state()
+        {
+            let dropped = self.dropped_since(before);
+            self.propose_drops(dropped);
+        }
+    }
+
+    /// Like [`Consumer::propose_dropped`] for known messages, which it also takes out of the store.
+    pub(super) fn record_dropped(&mut self, dropped: &[StreamSequence]) {
+        for &stream in dropped {
+            if let Some(delivery) = self.store.remove_pending(stream) {
+                self.propose_drop(stream, delivery.sequence);
+            }
+        }
+    }
+
+    /// The messages that were pending `before`, and are not now.
+    fn dropped_since(&self, before: &ConsumerState) -> Vec<(StreamSequence, ConsumerSequence)> {
+        // Nothing was added, so the search can end after so many. They are mostly the first ones.
+        let count = before.pending.len().saturating_sub(self.progress.pending.len());
+        let mut left = self.progress.pending.keys().peekable();
+        let dropped = before.pending.iter().filter(|(stream, _)| {
+            work_counter::count(1);
+            while left.next_if(|other| other < stream).is_some() {}
+            left.peek() != Some(stream)
+        });
+        dropped.take(count).map(|(stream, delivery)| (*stream, delivery.sequence)).collect()
+    }
+
+    fn propose_drops(&mut self, dropped: Vec<(StreamSequence, ConsumerSequence)>) {
+        dropped.into_iter().for_each(|(stream, consumer)| self.propose_drop(stream, consumer));
+    }
+
+    fn propose_drop(&mut self, stream: StreamSequence, consumer: ConsumerSequence) {
+        // With the other policies an acknowledgement covers all earlier messages.
+        if self.config().ack_policy == AckPolicy::Explicit
+            || self.progress.pending.first_key_value().is_none_or(|(first, _)| stream < *first)
+        {
+            self.propose(ConsumerOp::Acked { consumer, stream });
+        }
+    }
+
+    /// The reply subjects of the pull requests that wait.
+    pub fn waiting_requests(&self) -> Vec<Bytes> {
+        match &self.mode {
+            Mode::Pull(pull) => pull.waiting.replies().cloned().collect(),
+            Mode::Push(_) => Vec::new(),
+        }
+    }
+
+    /// Whether the consumer has replicas on other servers.
+    pub fn is_replica(&self) -> bool {
+        self.agreement.is_some()
+    }
+
+    /// Whether this replica is a follower.
+    pub fn is_asleep(&self) -> bool {
+        self.agreement.as_ref().is_some_and(|agreement| agreement.asleep)
+    }
+
+    /// Whether the consumer is closed or a follower.
+    pub(super) fn is_silent(&self) -> bool {
+        self.closed || self.is_asleep()
+    }
+
+    /// The committed state, once there is one.
+    pub fn committed_state(&self) -> Option<&ConsumerState> {
+        let agreement = self.agreement.as_ref()?;
+        agreement.store.state().ok().filter(|_| agreement.store.has_state())
+    }
+
+    /// The store of the committed state, if the consumer is replicated.
+    pub fn agreement(&self) -> Option<&ConsumerStore> {
+        self.agreement.as_ref().map(|agreement| &agreement.store)
+    }
+
+    /// Replaces the encoding of the present committed state, and returns the former one.
+    pub(crate) fn replace_encoded(
+        &mut self,
+        encoded: Option<EncodedState>,
+    ) -> Option<EncodedState> {
+        std::mem::replace(&mut self.agreement.as_mut()?.encoded, encoded)
+    }
+
+    /// Takes over the state of a snapshot.
+    ///
+    /// # Errors
+    /// The state is inconsistent.
+    pub fn restore_agreement(&mut self, state: ConsumerState) -> StoreResult<()> {
+        match &mut self.agreement {
+            Some(agreement) => {
+                agreement.encoded = None;
+                agreement.store.force_update(state, Timestamp::ZERO)
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Updates the configuration of the committed state.
+    pub(super) fn change_agreement(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
+        match &mut self.agreement {
+            Some(agreement) => agreement.store.update_config(config.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Proposes an operation, if the consumer is replicated.
+    pub(super) fn propose(&mut self, op: ConsumerOp) {
+        if self.agreement.is_some() {
+            self.effect(ConsumerEffect::Propose(op));
+        }
+    }
+
+    /// Applies a committed operation. For interest and work-queue streams, returns the messages that it acknowledges,
+    /// or emits [`ConsumerEffect::AckedMany`] for them.
+    pub fn apply_committed(&mut self, op: &ConsumerOp, now: Timestamp) -> Vec<StreamSequence> {
+        let (retention, policy) = (self.retention, self.config().ack_policy);
+        let Some(agreement) = &mut self.agreement else { return Vec::new() };
+        agreement.encoded = None;
+        if let ConsumerOp::Delivered { consumer, timestamp, .. } = op {
+            agreement.compare_clocks(*consumer, *timestamp, now);
+        }
+        let (store, offset) = (&mut agreement.store, agreement.clock_offset);
+        let mut gone = Vec::new();
+        // Store errors are ignored: a replayed log repeats operations.
+        match op {
+            ConsumerOp::Delivered { consumer, stream, count, timestamp } => {
+                let _ =
+                    store.update_delivered(*consumer, *stream, *count, moved(*timestamp, offset));
+                if policy == AckPolicy::None {
+                    gone.push(*stream);
+                }
+            }
+            ConsumerOp::Acked { consumer, stream } => {
+                if retention != RetentionPolicy::Limits
+                    && let Ok(state) = store.state()
+                {
+                    match policy {
+                        // What this consumer never delivered may be for another one.
+                        AckPolicy::Explicit | AckPolicy::None => {
+                            let was_delivered = state.pending.contains_key(stream)
+                                || state.redelivered.contains_key(stream);
+                            gone.extend(was_delivered.then_some(*stream));
+                        }
+                        AckPolicy::All | AckPolicy::FlowControl if has_many(state, *stream) => {
+                            let ConsumerState { mut pending, mut redelivered, .. } = state.clone();
+                            let above = stream.next();
+                            let all = Acknowledged::new(
+                                pending.take_below(&above),
+                                redelivered.take_below(&above),
+                            );
+                            self.effects.push_back(ConsumerEffect::AckedMany(Box::new(all)));
+                        }
+                        AckPolicy::All | AckPolicy::FlowControl => {
+                            gone.extend(state.pending.range(..=*stream).map(|(stream, _)| *stream));
+                            // Messages past `max_deliver` are no longer pending.
+                            let exhausted =
+                                state.redelivered.range(..=*stream).map(|(stream, _)| *stream);
+                            gone.extend(
+                                exhausted.filter(|stream| !state.pending.contains_key(stream)),
+                            );
+                        }
+                    }
+                }
+                let _ = store.update_acks(*consumer, *stream);
+            }
+            ConsumerOp::Skip(next) => {
+                store.update_starting(next.previous());
+                // Mark the state as set, even if the consumer starts at the first message.
+                if let Ok(state) = store.state().cloned() {
+                    let _ = store.force_update(state, Timestamp::ZERO);
+                }
+            }
+            ConsumerOp::Reset(next, _) => {
+                let _ = store.reset(next.previous(), Timestamp::ZERO);
+            }
+            ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_) => {}
+        }
+        if retention == RetentionPolicy::Limits { Vec::new() } else { gone }
+    }
+
+    /// Lets a follower keep the times of the last delivery and acknowledgement, which the state does not have.
+    pub fn record_activity(&mut self, op: &ConsumerOp, now: Timestamp) {
+        match op {
+            _ if !self.is_asleep() => {}
+            ConsumerOp::Delivered { .. } => self.last_delivery = Some(now),
+            ConsumerOp::Acked { .. } => self.last_ack = Some(now),
+            ConsumerOp::Reset(..) => (self.last_delivery, self.last_ack) = (None, None),
+            _ => {}
+        }
+    }
+
+    /// Takes those times over from the consumer that this one replaces when the leadership changes.
+    pub fn inherit_activity(&mut self, before: &Consumer) {
+        (self.last_delivery, self.last_ack) = (before.last_delivery, before.last_ack);
+    }
+
+    /// Whether the committed state still needs a message; `None` if not replicated.
+    pub(super) fn agreement_needs(&self, sequence: StreamSequence) -> Option<bool> {
+        let state = self.agreement.as_ref()?.store.state().ok()?;
+        let is_awaited = sequence > state.delivered.stream || state.pending.contains_key(&sequence);
+        Some(is_awaited || state.redelivered.contains_key(&sequence))
+    }
+}

@@ -1,0 +1,170 @@
+//! Resetting a consumer to another sequence.
+
+use super::info::ResetResponse;
+use super::pending_scan::Pass;
+use super::progress::Progress;
+use super::replicated::ConsumerOp;
+use super::{Consumer, Turn};
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
+use crate::config::{DeliverPolicy, RetentionPolicy};
+use crate::gojson;
+use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use bytes::Bytes;
+use parser::compat::json_read;
+use parser::compat::json_read::{Kind, Value};
+
+const FIELDS: [(&str, Kind); 1] = [("seq", Kind::Integer("uint64", 0, i64::MAX))];
+
+/// The sequence in a reset request, if it has one.
+///
+/// # Errors
+/// `10025` when that is not JSON of the request.
+pub fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
+    let mut sequence = 0;
+    if !body.is_empty() {
+        json_read::decode(body, "JSApiConsumerResetRequest", &FIELDS, &mut |_, value| {
+            if let Value::Integer(number) = value {
+                sequence = u64::try_from(number).unwrap_or(0);
+            }
+        })
+        .map_err(|error| ErrorKind::InvalidJson.with(error))?;
+    }
+    Ok((sequence != 0).then_some(sequence.into()))
+}
+
+impl Consumer {
+    /// Handles a request on the consumer's reset subject. Returns the JSON response and whether the reset succeeded.
+    pub fn reply_to_reset(
+        &mut self,
+        turn: &mut Turn<'_>,
+        header: &[u8],
+        body: &[u8],
+    ) -> (Vec<u8>, bool) {
+        let result = self.take_reset(turn, header, body);
+        let response = match result {
+            Ok(sequence) => {
+                let mut info = self.info(turn);
+                if let Some(config) = &mut info.config {
+                    level::add_dynamic(&mut config.metadata);
+                }
+                ResetResponse::Done { info: Box::new(info), sequence }
+            }
+            Err(error) => ResetResponse::Refused(error),
+        };
+        let is_done = matches!(response, ResetResponse::Done { .. });
+        // Texts and numbers always have a JSON form.
+        (gojson::to_vec(&response).unwrap_or_default(), is_done)
+    }
+
+    fn take_reset(
+        &mut self,
+        turn: &mut Turn<'_>,
+        header: &[u8],
+        body: &[u8],
+    ) -> Result<StreamSequence, ApiError> {
+        if level::exceeds_level(header) {
+            return Err(ErrorKind::RequiredApiLevel.into());
+        }
+        self.reset(turn, sequence_of(body)?)
+    }
+
+    /// Moves the consumer to `sequence`, or to just after the ack floor if none is given. Waiting pull requests stay.
+    ///
+    /// Returns the first message that is delivered next.
+    ///
+    /// # Errors
+    /// `10204` where the consumer's deliver policy forbids it.
+    pub fn reset(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: Option<StreamSequence>,
+    ) -> Result<StreamSequence, ApiError> {
+        let result = self.reset_to(turn, sequence);
+        self.check_invariants();
+        result.map_err(|reason| ErrorKind::ConsumerInvalidReset.with(reason))
+    }
+
+    /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
+    /// leader that applied the request as a follower has not done so, and a Go server takes all that
+    /// the reply shows as delivered for stored.
+    pub(crate) fn reset_for_source(&mut self, turn: &mut Turn<'_>) {
+        let is_waiting = self.config().sourcing && !self.config().direct && !self.is_active();
+        if is_waiting && !self.is_silent() && !self.progress.delivered().consumer.is_zero() {
+            // Only a reset to a given sequence can be refused.
+            let _ = self.reset_to(turn, None);
+        }
+    }
+
+    pub(super) fn reset_to(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: Option<StreamSequence>,
+    ) -> Result<StreamSequence, &'static str> {
+        if let Some(sequence) = sequence {
+            self.check_reset(turn, sequence)?;
+        }
+        let first = self.restart(sequence);
+        self.progress = Progress::starting_at(first);
+        self.redelivery.clear();
+        self.passes.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
+        self.skip_list = None;
+        self.index_subjects(turn);
+        if let Some(letters) = &mut self.dead_letters {
+            letters.clear();
+        }
+        self.caught_up = false;
+        self.pending_deadline = None;
+        self.last_delivery = None;
+        self.last_ack = None;
+        if let Err(error) = self.store.reset(first.previous(), turn.now) {
+            let text = format!(
+                "JetStream consumer '{} > {} > {}' could not write its reset: {error}",
+                self.context.account,
+                self.stream(),
+                self.name()
+            );
+            self.warn(text);
+        }
+        self.propose(ConsumerOp::Reset(first, Bytes::new()));
+        if self.retention == RetentionPolicy::Interest {
+            // The stream checks the range in parts, and keeps what another consumer needs.
+            let state = turn.store.fast_state();
+            if state.first_seq < first && first.previous() <= state.last_seq {
+                self.release(state.first_seq, first.previous());
+            }
+        }
+        self.recount(turn);
+        self.ready = true;
+        Ok(first)
+    }
+
+    /// The time that a reset to a given sequence looks up in the stream, if any.
+    pub fn time_of_reset_check(&self) -> Option<Timestamp> {
+        let config = self.config();
+        let time = config.opt_start_time.map(|time| time.to_timestamp()).unwrap_or_default();
+        (config.deliver_policy == DeliverPolicy::ByStartTime).then_some(time)
+    }
+
+    fn check_reset(
+        &self,
+        turn: &mut Turn<'_>,
+        sequence: StreamSequence,
+    ) -> Result<(), &'static str> {
+        let config = self.config();
+        match config.deliver_policy {
+            DeliverPolicy::All => Ok(()),
+            DeliverPolicy::ByStartSequence if sequence.get() < config.opt_start_seq => {
+                Err("below start seq")
+            }
+            DeliverPolicy::ByStartSequence => Ok(()),
+            DeliverPolicy::ByStartTime => {
+                let time = self.time_of_reset_check().unwrap_or_default();
+                let first = turn.store.sequence_from_time(time);
+                if sequence < first { Err("below start time") } else { Ok(()) }
+            }
+            _ => Err("not allowed"),
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Lookups of the next message that are too slow for a turn ([`crate::store::read_budget`]). The driver repeats them in a task.
+
+use super::Consumer;
+use crate::store::filter::SubjectFilter;
+use crate::store::read_budget::{ALLOWANCE, quickly};
+use crate::store::{Lookup, Search, Store};
+use crate::types::StreamSequence;
+
+/// The bytes of blocks after which one call stops searching for messages that match its filter. It is less than
+/// [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
+pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
+
+/// How a consumer makes its next lookup.
+#[derive(Debug, Default)]
+pub(super) enum Reading {
+    /// It gives up if it would take long.
+    #[default]
+    Quick,
+    /// The last one gave up, and the driver has not taken it yet.
+    Wanted(Box<SlowRead>),
+    /// A task has loaded what it needs. It does not give up again, even if that was evicted since.
+    Prepared,
+}
+
+/// The search for the first message at or after `start` that matches `filter`.
+#[derive(Debug)]
+pub struct SlowRead {
+    pub(super) filter: SubjectFilter,
+    pub(super) start: StreamSequence,
+}
+
+impl SlowRead {
+    /// Searches, in files for a block or two. Returns a sequence before which nothing matches; `None` after an error.
+    pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {
+        Some(
+            match store
+                .search_next(&self.filter, self.start, &mut { MAX_SEARCHED_PER_TURN })
+                .ok()?
+            {
+                Search::Ended(Lookup::Found(message)) => message.sequence(),
+                Search::Ended(Lookup::Exhausted(last)) => last.next(),
+                Search::Paused(next) => next,
+            },
+        )
+    }
+}
+
+impl Reading {
+    pub(super) fn is_wanted(&self) -> bool {
+        matches!(self, Reading::Wanted(_))
+    }
+
+    /// Takes the lookup that has given up, if any. The next one does not give up.
+    pub(super) fn take_wanted(&mut self) -> Option<SlowRead> {
+        match std::mem::take(self) {
+            Reading::Wanted(read) => {
+                *self = Reading::Prepared;
+                Some(*read)
+            }
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
+
+    /// Runs `read`, which looks for `filter` from `start` on. `None` if it must be repeated in a later turn.
+    #[inline(always)]
+    pub(super) fn look_up<T>(
+        &mut self,
+        store: &mut dyn Store,
+        allowance: &mut u64,
+        (filter, start): (&SubjectFilter, StreamSequence),
+        read: impl FnOnce(&mut dyn Store) -> T,
+    ) -> Option<T> {
+        if !matches!(self, Reading::Quick) {
+            *self = Reading::Quick;
+            return Some(read(store));
+        }
+        let is_fresh = *allowance == ALLOWANCE;
+        let found = quickly(store, allowance, read);
+        if found.is_none() && is_fresh {
+            *self = Reading::Wanted(Box::new(SlowRead { filter: filter.clone(), start }));
+        }
+        found
+    }
+}
+
+impl Consumer {
+    /// Whether a lookup has given up. If the driver does not take it, the next [`Consumer::deliver`] makes it.
+    pub fn has_slow_read(&self) -> bool {
+        self.reading.is_wanted()
+            || self.dead_letters.as_ref().is_some_and(|letters| letters.reading.is_wanted())
+    }
+
+    /// Takes that lookup, to run it in a task.
+    pub fn take_slow_read(&mut self) -> Option<SlowRead> {
+        self.reading.take_wanted().or_else(|| self.dead_letters.as_mut()?.reading.take_wanted())
+    }
+
+    /// Takes the result of [`SlowRead::run`], unless the consumer has moved or changed its filter since.
+    pub fn end_slow_read(&mut self, read: &SlowRead, next: StreamSequence) {
+        if next > read.start
+            && read.start == self.progress.next_stream
+            && read.filter == self.filter
+        {
+            self.progress.next_stream = next;
+            // The search goes on in another block, or has found its message.
+            self.reading = Reading::Quick;
+        }
+    }
+}

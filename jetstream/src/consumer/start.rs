@@ -1,0 +1,140 @@
+//! Where a new consumer starts.
+
+use super::progress::Progress;
+use super::{Consumer, Turn};
+use crate::config::{ConsumerConfig, DeliverPolicy};
+use crate::consumer::store::paged_map::PagedMap;
+use crate::store::Store;
+use crate::store::error::StoreResult;
+use crate::store::file::record::MAX_SEQUENCE;
+use crate::store::filter::SubjectFilter;
+use crate::store::read_budget::{ALLOWANCE, quickly};
+use crate::stream::LARGE;
+use crate::types::StreamSequence;
+use sublist::subject::subject_has_wildcard;
+
+/// The maximum number of subjects of a stream in which a wildcard is searched within a turn.
+const MAX_SUBJECTS: u64 = 2_048;
+
+/// The last message of each subject, as it was when the consumer was made.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct SkipList {
+    /// The stream's last sequence at that time; delivery continues after it.
+    pub(super) resume: StreamSequence,
+    /// The messages still to be delivered.
+    pub(super) sequences: PagedMap<StreamSequence, ()>,
+    /// Where the check for purged messages goes on; zero if none is unfinished.
+    pub(super) purge_cursor: StreamSequence,
+}
+
+/// The highest start sequence: one past the last that a stream can have. A stored state with a higher one could not
+/// be decoded.
+pub(super) const MAX_START: StreamSequence = StreamSequence::new(MAX_SEQUENCE + 1);
+
+impl Consumer {
+    /// Whether creating a consumer with this configuration searches the stream, for its start or its pending count.
+    pub fn searches_at_start(config: &ConsumerConfig) -> bool {
+        config.filters().next().is_some() || config.deliver_policy == DeliverPolicy::ByStartTime
+    }
+
+    /// Whether those searches fit into a turn. It tries them, which loads no block.
+    pub fn starts_quickly(config: &ConsumerConfig, store: &mut dyn Store) -> bool {
+        if store.is_leased() {
+            return false;
+        }
+        let state = store.fast_state();
+        if state.messages < LARGE || !Consumer::searches_at_start(config) {
+            return true;
+        }
+        let has_wildcard = config.filters().any(|filter| subject_has_wildcard(filter.as_bytes()));
+        let filter = SubjectFilter::any(config.filters());
+        let search = |store: &mut dyn Store| {
+            let first = chosen_start(config, &filter, store, &mut None)?.max(state.first_seq);
+            store.num_pending(
+                first,
+                &filter,
+                config.deliver_policy == DeliverPolicy::LastPerSubject,
+            )
+        };
+        (!has_wildcard || state.num_subjects <= MAX_SUBJECTS)
+            && quickly(store, &mut { ALLOWANCE / 4 }, search).is_some()
+    }
+
+    /// Finds the first message, and remembers it.
+    pub(super) fn select_start(&mut self, turn: &mut Turn<'_>) -> StoreResult<()> {
+        let state = turn.store.fast_state();
+        let chosen =
+            chosen_start(self.store.config(), &self.filter, turn.store, &mut self.skip_list)?;
+        let config = self.config();
+        // An explicit start sequence applies even if the stream has not reached it yet.
+        let may_be_ahead = config.opt_start_seq > 0;
+        let first = if state.first_seq.is_zero() && !may_be_ahead {
+            StreamSequence::new(1)
+        } else if chosen > state.last_seq && !may_be_ahead {
+            state.last_seq.next()
+        } else {
+            chosen.max(state.first_seq)
+        };
+        let first = first.clamp(StreamSequence::new(1), MAX_START);
+        let is_alone = config.replicas(turn.store.config()) <= 1;
+        self.progress = Progress::starting_at(first);
+        if is_alone {
+            self.store.set_starting(first.previous(), turn.now)?;
+        }
+        Ok(())
+    }
+}
+
+/// The sequence that the deliver policy names. `last_per_subject` may also set `skip_list`.
+fn chosen_start(
+    config: &ConsumerConfig,
+    filter: &SubjectFilter,
+    store: &mut dyn Store,
+    skip_list: &mut Option<Box<SkipList>>,
+) -> StoreResult<StreamSequence> {
+    let state = store.fast_state();
+    if config.opt_start_seq > 0 {
+        return Ok(config.opt_start_seq.into());
+    }
+    Ok(match config.deliver_policy {
+        DeliverPolicy::All => state.first_seq,
+        DeliverPolicy::Last if filter.is_all() => state.last_seq,
+        DeliverPolicy::Last => {
+            let first = StreamSequence::new(1);
+            store.filtered_state(first, filter)?.last
+        }
+        DeliverPolicy::LastPerSubject if store.config().max_msgs_per_subject == 1 => {
+            state.first_seq
+        }
+        DeliverPolicy::LastPerSubject => {
+            let filters: Vec<SubjectFilter> = filter.parts().into_iter().cloned().collect();
+            let last = store.multi_last_sequences(&filters, StreamSequence::ZERO, 0)?;
+            let first = last.first().copied();
+            if first.is_some() {
+                *skip_list = Some(Box::new(SkipList {
+                    resume: state.last_seq,
+                    sequences: last.into_iter().map(|sequence| (sequence, ())).collect(),
+                    purge_cursor: StreamSequence::ZERO,
+                }));
+            }
+            first.unwrap_or(state.last_seq)
+        }
+        DeliverPolicy::ByStartTime => {
+            let time = config.opt_start_time.map(|time| time.to_timestamp());
+            let from = store.sequence_from_time(time.unwrap_or_default());
+            if filter.is_all() {
+                return Ok(from);
+            }
+            // If all matching messages come after the start time, skip ahead to the first of them.
+            let mut first = state.last_seq;
+            for part in filter.parts() {
+                let of_part = store.filtered_state(state.first_seq, part)?.first;
+                if of_part >= from && of_part < first {
+                    first = of_part;
+                }
+            }
+            if first > from && first < state.last_seq { first } else { from }
+        }
+        DeliverPolicy::New | DeliverPolicy::ByStartSequence => state.last_seq.next(),
+    })
+}

@@ -1,0 +1,352 @@
+//! The directory of a consumer: `meta.inf`, `meta.sum`, `meta.key` and `o.dat`.
+//!
+//! Every file is replaced as a whole. With encryption, `meta.inf`
+//! and `o.dat` are sealed with the consumer's seed, which lies sealed in `meta.key`.
+//!
+//! Opening a new consumer does not wait for the disk: its files are created, and [`ConsumerFiles::job`] syncs them.
+//! An ephemeral consumer's files need not be durable before the API responds; they are synced with its first state.
+
+use super::codec;
+use super::state::ConsumerState;
+use crate::config::{ConsumerConfig, ConsumerMeta};
+use crate::disk::{self, DiskJob, Durability, SharedDisk};
+use crate::gojson;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::file::encryption::{AssetKey, EncryptionConfig, EncryptionError};
+use crate::store::file::record::NamedHash;
+use crate::util::time::{DateTime, Timestamp};
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+const META: &str = "meta.inf";
+const META_SUM: &str = "meta.sum";
+const META_KEY: &str = "meta.key";
+const STATE: &str = "o.dat";
+/// Holds the state while keys are being changed.
+const STATE_SIDE: &str = "o.dat.new";
+
+/// Fills a buffer with randomness.
+pub type RandomSource = Box<dyn Fn(&mut [u8]) + Send + Sync>;
+
+/// The location and settings of the files of a stream's consumers, shared because there may be many.
+pub struct ConsumerDirectory {
+    /// The file system.
+    pub disk: SharedDisk,
+    /// The directory `obs` of the stream, with one for each of them.
+    pub path: PathBuf,
+    /// The stream's name.
+    pub stream: String,
+    /// Whether files must survive a power loss before a write returns.
+    pub durability: Durability,
+    /// The operator's keys, if files are to be encrypted.
+    pub encryption: Option<EncryptionConfig>,
+    /// Where nonces and seeds come from.
+    pub random: RandomSource,
+}
+
+impl fmt::Debug for ConsumerDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConsumerDirectory").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+/// The opened directory of a consumer.
+#[derive(Debug)]
+pub struct ConsumerFiles {
+    directory: Arc<ConsumerDirectory>,
+    name: Box<str>,
+    created: DateTime,
+    key: Option<Box<AssetKey>>,
+    has_state: bool,
+    /// What the next job does before anything else.
+    first: Option<Box<DiskJob>>,
+    /// Whether a response waits for that job.
+    is_awaited: bool,
+    /// No job has started since the consumer was created, so its files can be written in place.
+    is_fresh: bool,
+}
+
+impl ConsumerFiles {
+    /// Opens a consumer's directory, making what is missing, and reads the state.
+    ///
+    /// Files in the clear are encrypted when there are keys now; files of another cipher or of
+    /// the previous key are written anew. A directory that cannot be filled is removed again.
+    pub(super) fn open(
+        directory: Arc<ConsumerDirectory>,
+        name: &str,
+        created: DateTime,
+        config: &ConsumerConfig,
+    ) -> StoreResult<(Self, ConsumerState)> {
+        let mut files = ConsumerFiles {
+            directory,
+            name: name.into(),
+            created,
+            key: None,
+            has_state: false,
+            first: None,
+            is_awaited: false,
+            is_fresh: false,
+        };
+        let is_new = !files.exists(META);
+        if is_new {
+            files.directory.disk.create_dir_all(&files.path()).map_err(|error| {
+                StoreError::Other(format!("could not create consumer directory - {error}"))
+            })?;
+        }
+        let opened = if is_new && !files.exists(STATE) {
+            files.create(config).map(|()| ConsumerState::default())
+        } else {
+            files.open_files(config, is_new)
+        };
+        if opened.is_err() && is_new {
+            // The error that matters is the first one.
+            let _ = files.remove();
+        }
+        opened.map(|state| (files, state))
+    }
+
+    /// Makes the files of a new consumer.
+    fn create(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
+        self.is_fresh = true;
+        if let Some(encryption) = self.directory.encryption.clone() {
+            let (key, file) = encryption.generate(&self.context(), &mut self.random());
+            self.key = Some(Box::new(key));
+            self.write_new(META_KEY, &file)?;
+        }
+        for (file, content) in self.meta_files(config)? {
+            self.write_new(file, &content)?;
+        }
+        if self.directory.durability == Durability::Synced {
+            let (disk, path) = (self.directory.disk.clone(), self.path());
+            let first = self.first.get_or_insert_default();
+            for changed in path.ancestors().take(2) {
+                first.sync_dir(disk.clone(), changed.to_path_buf());
+            }
+            self.is_awaited = config.is_durable();
+        }
+        Ok(())
+    }
+
+    fn write_new(&mut self, file: &str, content: &[u8]) -> StoreResult<()> {
+        let (disk, path) = (self.directory.disk.clone(), self.path().join(file));
+        disk::write_new(disk.as_ref(), &path, content).map_err(|error| self.error(file, &error))?;
+        self.first.get_or_insert_default().sync_named(disk, path);
+        Ok(())
+    }
+
+    fn open_files(&mut self, config: &ConsumerConfig, is_new: bool) -> StoreResult<ConsumerState> {
+        let rewrite = self.open_key()?;
+        let plain = self.read_state()?;
+        self.has_state = plain.is_some();
+        let state = plain.as_deref().map_or(Ok(ConsumerState::default()), codec::decode)?;
+        if rewrite {
+            self.change_key(config, plain)?;
+        } else if is_new {
+            self.write_meta(config)?;
+        }
+        Ok(state)
+    }
+
+    /// Writes all files under a new key. The state goes to a side file first: key and state cannot
+    /// be replaced at once, and a state without its key would be lost.
+    fn change_key(&mut self, config: &ConsumerConfig, plain: Option<Vec<u8>>) -> StoreResult<()> {
+        let Some(encryption) = self.directory.encryption.clone() else { return Ok(()) };
+        let (key, file) = encryption.generate(&self.context(), &mut self.random());
+        self.key = Some(Box::new(key));
+        if let Some(plain) = &plain {
+            let sealed = self.seal(plain.clone());
+            self.replace(STATE_SIDE, &sealed)?;
+        }
+        self.replace(META_KEY, &file)?;
+        self.write_meta(config)?;
+        if let Some(plain) = plain {
+            self.write_state(&plain)?;
+            let side = self.path().join(STATE_SIDE);
+            disk::remove_file_if_exists(self.directory.disk.as_ref(), &side)
+                .map_err(|error| self.error(STATE_SIDE, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Opens `meta.key`; true when key and files must be written anew.
+    fn open_key(&mut self) -> StoreResult<bool> {
+        let Some(encryption) = &self.directory.encryption else {
+            let encrypted = self.exists(META_KEY);
+            return if encrypted { Err(StoreError::NoMainKey) } else { Ok(false) };
+        };
+        let Some(file) = self.read(META_KEY)? else { return Ok(true) };
+        let (key, outdated) =
+            encryption.open_key_file(&self.context(), &file).map_err(|error| match error {
+                EncryptionError::BadKeySize => StoreError::EncryptionBadKeySize,
+                _ => StoreError::UnableToRecoverKeys,
+            })?;
+        self.key = Some(Box::new(key));
+        Ok(outdated)
+    }
+
+    /// The consumer's own directory.
+    fn path(&self) -> PathBuf {
+        self.directory.path.join(&*self.name)
+    }
+
+    fn random(&self) -> impl FnMut(&mut [u8]) {
+        |bytes| (self.directory.random)(bytes)
+    }
+
+    /// The name under which the consumer's key is derived.
+    fn context(&self) -> String {
+        format!("{}.{}", self.directory.stream, self.name)
+    }
+
+    /// The stored state in the clear; `None` when there is none.
+    fn read_state(&self) -> StoreResult<Option<Vec<u8>>> {
+        let Some(stored) = self.read(STATE)?.filter(|bytes| !bytes.is_empty()) else {
+            return Ok(None);
+        };
+        let Some(key) = &self.key else { return Ok(Some(stored)) };
+        key.open(&stored).map(Some).or_else(|error| {
+            // A change of keys may have been interrupted after the key was replaced.
+            match self.read(STATE_SIDE)?.and_then(|side| key.open(&side).ok()) {
+                Some(plain) => Ok(Some(plain)),
+                None => Err(StoreError::Other(error.to_string())),
+            }
+        })
+    }
+
+    /// Whether a state was ever written.
+    pub(super) fn has_state(&self) -> bool {
+        self.has_state
+    }
+
+    /// `meta.inf` as it is stored, and its checksum.
+    fn meta_files(&mut self, config: &ConsumerConfig) -> StoreResult<[(&'static str, Vec<u8>); 2]> {
+        let json = encode_meta(&self.name, self.created, config)?;
+        let bytes = self.seal(json);
+        let hash = NamedHash::new(&format!("{}/{}", self.directory.stream, self.name));
+        let sum: String = hash.sum(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+        Ok([(META, bytes), (META_SUM, sum.into_bytes())])
+    }
+
+    /// Writes `meta.inf` and its checksum.
+    fn write_meta(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
+        let files = self.meta_files(config)?;
+        files.iter().try_for_each(|(file, content)| self.replace(file, content))
+    }
+
+    /// Queues `meta.inf` and its checksum for the next job.
+    pub(super) fn change_meta(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
+        let files = self.meta_files(config)?;
+        let (disk, path) = (self.directory.disk.clone(), self.path());
+        let files = files.into_iter().map(|(file, content)| (path.join(file), content)).collect();
+        self.first.get_or_insert_default().replace_together(disk, path, files);
+        self.is_awaited = true;
+        Ok(())
+    }
+
+    /// Writes the first state of a new consumer along with its other files. Returns false, without writing, if the
+    /// consumer is not new.
+    pub(super) fn write_first_state(
+        &mut self,
+        state: &ConsumerState,
+        now: Timestamp,
+    ) -> StoreResult<bool> {
+        if self.is_fresh {
+            let bytes = self.seal(codec::encode(state, now));
+            self.write_new(STATE, &bytes)?;
+            self.has_state = true;
+        }
+        Ok(self.is_fresh)
+    }
+
+    /// Writes an encoded state.
+    fn write_state(&mut self, encoded: &[u8]) -> StoreResult<()> {
+        let bytes = self.seal(encoded.to_vec());
+        self.replace(STATE, &bytes)?;
+        self.has_state = true;
+        Ok(())
+    }
+
+    /// Whether a response waits for files that are not yet durable.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
+    /// Writes what is to be written, with the state if there is a new one. The job encodes it, which can take long.
+    pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
+        let mut job = self.first.take().map(|job| *job).unwrap_or_default();
+        (self.is_awaited, self.is_fresh) = (false, false);
+        if let Some(state) = state {
+            let (key, directory) = (self.key.clone(), self.directory.clone());
+            let content = move || match (codec::encode(&state, now), &key) {
+                (plain, Some(key)) => key.seal(&plain, &mut |bytes| (directory.random)(bytes)),
+                (plain, None) => plain,
+            };
+            let ConsumerDirectory { disk, durability, .. } = &*self.directory;
+            job.replace_with(disk.clone(), self.path().join(STATE), content, *durability);
+            self.has_state = true;
+        }
+        job
+    }
+
+    /// What went wrong with the state's file.
+    pub(super) fn state_error(&self, error: &io::Error) -> StoreError {
+        self.error(STATE, error)
+    }
+
+    fn seal(&mut self, plain: Vec<u8>) -> Vec<u8> {
+        match &self.key {
+            Some(key) => key.seal(&plain, &mut self.random()),
+            None => plain,
+        }
+    }
+
+    /// Removes the directory, `meta.inf` first, so that anything left by a crash is not recovered as a consumer.
+    pub(super) fn remove(&mut self) -> StoreResult<()> {
+        let disk = self.directory.disk.as_ref();
+        disk::remove_file_if_exists(disk, &self.path().join(META))
+            .and_then(|_| disk::remove_dir_if_exists(disk, &self.path()))
+            .map(|_| ())
+            .map_err(|error| self.error("", &error))
+    }
+
+    fn exists(&self, file: &str) -> bool {
+        self.directory.disk.exists(&self.path().join(file))
+    }
+
+    /// The contents of a file; `None` when it is not there.
+    fn read(&self, file: &str) -> StoreResult<Option<Vec<u8>>> {
+        match self.directory.disk.read(&self.path().join(file)) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(self.error(file, &error)),
+        }
+    }
+
+    fn replace(&self, file: &str, bytes: &[u8]) -> StoreResult<()> {
+        let ConsumerDirectory { disk, durability, .. } = &*self.directory;
+        disk.write_atomic(&self.path().join(file), bytes, *durability)
+            .map_err(|error| self.error(file, &error))
+    }
+
+    fn error(&self, file: &str, error: &io::Error) -> StoreError {
+        let text = format!("{}: {error}", self.path().join(file).display());
+        match error.kind() {
+            _ if disk::is_full(error) => StoreError::NoSpace(text),
+            _ if disk::is_exhausted(error) => StoreError::Exhausted(text),
+            io::ErrorKind::PermissionDenied => StoreError::PermissionDenied(text),
+            _ => StoreError::Io(text),
+        }
+    }
+}
+
+/// The content of `meta.inf`, before encryption.
+pub(crate) fn encode_meta(
+    name: &str,
+    created: DateTime,
+    config: &ConsumerConfig,
+) -> StoreResult<Vec<u8>> {
+    let meta = ConsumerMeta { created, name: name.to_owned(), config: config.clone() };
+    gojson::to_vec(&meta).map_err(|error| StoreError::Other(error.to_string()))
+}

@@ -1,0 +1,398 @@
+//! A consumer's persistent state: delivered sequences, ack floor and pending messages.
+//!
+//! [`state`] holds the rules, [`codec`] the form of `o.dat` and of snapshots,
+//! [`files`] the consumer's directory. [`ConsumerStore`] ties them together for its driver, the
+//! consumer: it has no clock and no thread.
+//!
+//! With files, changes are written by [`ConsumerStore::tick`], which is due at
+//! [`ConsumerStore::next_deadline`]: at once after the first change, then no sooner than a tenth
+//! of a second after the last write. An explicitly set position ([`ConsumerStore::set_starting`],
+//! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new durable consumer are
+//! due at once, and their API responses wait for [`ConsumerStore::is_written`].
+
+pub mod codec;
+pub mod files;
+pub mod paged_map;
+pub mod pending_map;
+pub mod state;
+
+use crate::config::ConsumerConfig;
+use crate::disk::{DiskJob, is_file_name};
+use crate::store::error::{StoreError, StoreResult};
+use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
+use crate::util::clock::ClockStep;
+use crate::util::time::{DateTime, Timestamp};
+use files::{ConsumerDirectory, ConsumerFiles};
+use state::{ConsumerState, PendingDelivery};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Least time between two writes of the state.
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The store of one consumer.
+#[derive(Debug)]
+pub struct ConsumerStore {
+    config: ConsumerConfig,
+    state: ConsumerState,
+    /// Where the state is kept; `None` for a consumer in memory.
+    files: Option<ConsumerFiles>,
+    /// Whether the state differs from what was written.
+    dirty: bool,
+    /// Whether the state was taken over from elsewhere.
+    was_set: bool,
+    /// When the next write may happen.
+    write_from: Timestamp,
+    /// The write that was started and not ended.
+    under_way: Option<Arc<DiskJob>>,
+    closed: bool,
+}
+
+impl ConsumerStore {
+    /// A store in memory.
+    ///
+    /// # Errors
+    /// [`StoreError::BadConsumerConfig`] without a name.
+    pub fn in_memory(name: &str, config: ConsumerConfig) -> StoreResult<Self> {
+        Self::with(name, config, |_| Ok((None, ConsumerState::default())))
+    }
+
+    /// A store in files, made or recovered.
+    ///
+    /// # Errors
+    /// [`StoreError::BadConsumerConfig`] for a name that is no file name; what keeps the directory
+    /// from being made or read; [`StoreError::CorruptState`] and [`StoreError::UnsupportedVersion`] for a
+    /// state that cannot be understood.
+    pub fn in_files(
+        directory: Arc<ConsumerDirectory>,
+        name: &str,
+        created: DateTime,
+        config: ConsumerConfig,
+    ) -> StoreResult<Self> {
+        Self::with(name, config, |config| {
+            let (files, state) = ConsumerFiles::open(directory, name, created, config)?;
+            Ok((Some(files), state))
+        })
+    }
+
+    fn with(
+        name: &str,
+        config: ConsumerConfig,
+        open: impl FnOnce(&ConsumerConfig) -> StoreResult<(Option<ConsumerFiles>, ConsumerState)>,
+    ) -> StoreResult<Self> {
+        if !is_file_name(name) {
+            return Err(StoreError::BadConsumerConfig);
+        }
+        let (files, state) = open(&config)?;
+        let write_from = Timestamp::ZERO;
+        Ok(ConsumerStore {
+            config,
+            state,
+            files,
+            dirty: false,
+            was_set: false,
+            write_from,
+            under_way: None,
+            closed: false,
+        })
+    }
+
+    fn check_open(&self) -> StoreResult<()> {
+        if self.closed { Err(StoreError::Closed) } else { Ok(()) }
+    }
+
+    /// Records whether the state changed, and passes a result through.
+    fn changed<T>(&mut self, changed: bool, result: T) -> T {
+        self.dirty |= changed && self.files.is_some();
+        result
+    }
+
+    /// The state.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`].
+    pub fn state(&self) -> StoreResult<&ConsumerState> {
+        self.check_open()?;
+        Ok(&self.state)
+    }
+
+    /// The configuration in force.
+    pub fn config(&self) -> &ConsumerConfig {
+        &self.config
+    }
+
+    /// Whether anything was ever delivered or written.
+    pub fn has_state(&self) -> bool {
+        self.was_set
+            || self.state.has_delivered()
+            || self.files.as_ref().is_some_and(ConsumerFiles::has_state)
+    }
+
+    /// The encoded state, for snapshots and replicas.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`].
+    pub fn encoded_state(&self, now: Timestamp) -> StoreResult<Vec<u8>> {
+        self.check_open()?;
+        Ok(codec::encode(&self.state, now))
+    }
+
+    /// Sets where the consumer starts, which is to be written at once.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub fn set_starting(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+        self.check_open()?;
+        self.state.set_starting(sequence);
+        self.write(now)
+    }
+
+    /// Moves the start forward; nothing happens when it is not ahead.
+    pub fn update_starting(&mut self, sequence: StreamSequence) {
+        let changed = self.state.update_starting(self.config.ack_policy, sequence);
+        self.changed(changed, ());
+    }
+
+    /// Forgets everything and starts anew, which is to be written at once.
+    ///
+    /// # Errors
+    /// The write failed.
+    pub fn reset(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+        self.check_open()?;
+        self.state = ConsumerState::default();
+        self.set_starting(sequence, now)
+    }
+
+    /// A message was delivered: `count` times by now, the last time at `timestamp`.
+    ///
+    /// # Errors
+    /// [`StoreError::NoAckPolicy`] for a redelivery by a consumer without acknowledgements.
+    pub fn update_delivered(
+        &mut self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+        count: u64,
+        timestamp: Timestamp,
+    ) -> StoreResult<()> {
+        self.check_open()?;
+        let changed =
+            self.state.update_delivered(&self.config, consumer, stream, count, timestamp)?;
+        self.changed(changed, Ok(()))
+    }
+
+    /// A message was acknowledged.
+    ///
+    /// # Errors
+    /// [`StoreError::NoAckPolicy`], and [`StoreError::MessageNotFound`] when it was not pending;
+    /// then its count of redeliveries is forgotten all the same.
+    pub fn update_acks(
+        &mut self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+    ) -> StoreResult<()> {
+        self.check_open()?;
+        let (changed, result) = self.state.update_acks(self.config.ack_policy, consumer, stream);
+        self.changed(changed, result)
+    }
+
+    /// Forgets a message that is gone from the stream, and returns its delivery if it was pending. The floor stays.
+    pub fn remove_pending(&mut self, stream: StreamSequence) -> Option<PendingDelivery> {
+        let removed = self.state.pending.remove(&stream);
+        let was_redelivered = self.state.redelivered.remove(&stream).is_some();
+        self.changed(removed.is_some() || was_redelivered, removed)
+    }
+
+    /// Moves the last delivery and the floor forward, and forgets the pending messages up to that floor.
+    pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
+        self.state.advance(delivered, floor);
+        self.changed(true, ());
+    }
+
+    /// Moves the times of the pending messages by `nanos`.
+    pub fn shift_pending(&mut self, nanos: i64) {
+        self.state.pending.shift(nanos);
+        self.changed(!self.state.pending.is_empty(), ());
+    }
+
+    /// Forgets the redeliveries of messages below `sequence`; 0 forgets none.
+    pub fn remove_redelivered_below(&mut self, sequence: StreamSequence) {
+        let changed = self.state.remove_redelivered_below(sequence);
+        self.changed(changed, ());
+    }
+
+    /// Takes over a state that is not older.
+    ///
+    /// # Errors
+    /// What is wrong with the state, and [`StoreError::OldUpdate`].
+    pub fn update(&mut self, state: ConsumerState) -> StoreResult<()> {
+        self.check_open()?;
+        state.check()?;
+        if state.is_older_than(&self.state) {
+            return Err(StoreError::OldUpdate);
+        }
+        self.state = state;
+        self.changed(true, Ok(()))
+    }
+
+    /// Takes over a state, even an older one, which is to be written at once.
+    ///
+    /// # Errors
+    /// The state is invalid, or the write failed.
+    pub fn force_update(&mut self, state: ConsumerState, now: Timestamp) -> StoreResult<()> {
+        self.check_open()?;
+        state.check()?;
+        self.state = state;
+        self.was_set = true;
+        self.write(now)
+    }
+
+    /// Takes over a configuration, which is to be written at once.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`].
+    pub fn update_config(&mut self, config: ConsumerConfig) -> StoreResult<()> {
+        self.check_open()?;
+        self.config = config;
+        self.write_from = Timestamp::ZERO;
+        match &mut self.files {
+            Some(files) => files.change_meta(&self.config),
+            None => Ok(()),
+        }
+    }
+
+    /// Changes the configuration without writing it, for values that are reported but derived again at each start.
+    pub fn amend_config(&mut self, change: impl FnOnce(&mut ConsumerConfig)) {
+        change(&mut self.config);
+    }
+
+    /// When [`ConsumerStore::tick`] has something to write, if it has. While a write is under way,
+    /// there is none.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        (self.has_changes() && !self.closed && self.under_way.is_none()).then_some(self.write_from)
+    }
+
+    /// The wall clock was set.
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift([&mut self.write_from]);
+    }
+
+    /// Whether the state is kept in files.
+    pub fn is_in_files(&self) -> bool {
+        self.files.is_some()
+    }
+
+    /// Whether anything must still be written.
+    fn has_changes(&self) -> bool {
+        self.dirty || self.files.as_ref().is_some_and(ConsumerFiles::is_awaited)
+    }
+
+    /// Whether all changes are written.
+    pub fn is_written(&self) -> bool {
+        !self.has_changes() && self.under_way.is_none()
+    }
+
+    /// Whether a write is under way.
+    pub fn is_writing(&self) -> bool {
+        self.under_way.is_some()
+    }
+
+    /// Makes the next write due at once.
+    pub fn hurry(&mut self) {
+        self.write_from = Timestamp::ZERO;
+    }
+
+    /// The asynchronous form of [`ConsumerStore::tick`]. Run the job on any thread, then call
+    /// [`ConsumerStore::end_write`].
+    pub fn start_write(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
+        if self.next_deadline().is_none_or(|deadline| deadline > now) {
+            return None;
+        }
+        let state = self.dirty.then(|| self.state.clone());
+        let job = Arc::new(self.files.as_mut()?.job(state, now));
+        self.write_from = now.saturating_add(WRITE_INTERVAL);
+        self.dirty = false;
+        self.under_way = Some(job.clone());
+        Some(job)
+    }
+
+    /// Ends a write whose job was run. Nothing happens when none is under way.
+    ///
+    /// # Errors
+    /// The write failed; the state remains dirty.
+    pub fn end_write(&mut self) -> StoreResult<()> {
+        let Some(job) = self.under_way.take() else { return Ok(()) };
+        let (Err(failure), Some(files)) = (job.run(), &mut self.files) else { return Ok(()) };
+        self.dirty = true;
+        // The failed job may have included the configuration.
+        files.change_meta(&self.config)?;
+        Err(files.state_error(&failure.error()))
+    }
+
+    /// Writes the state if it is due.
+    ///
+    /// # Errors
+    /// The write failed; the state remains dirty.
+    pub fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
+        self.check_open()?;
+        if self.start_write(now).is_some() { self.end_write() } else { Ok(()) }
+    }
+
+    /// The state is to be written at once.
+    fn write(&mut self, now: Timestamp) -> StoreResult<()> {
+        let Some(files) = &mut self.files else { return Ok(()) };
+        self.write_from = Timestamp::ZERO;
+        self.dirty = !files.write_first_state(&self.state, now)?;
+        Ok(())
+    }
+
+    /// Writes what is not yet written, and closes the store. Doing so again does nothing.
+    ///
+    /// # Errors
+    /// The write failed; the store is closed regardless.
+    pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
+        let Some(job) = self.start_stop(now) else { return Ok(()) };
+        self.under_way = Some(job);
+        self.end_write()
+    }
+
+    /// The asynchronous form of [`ConsumerStore::stop`]. Returns a job for any remaining write.
+    pub fn start_stop(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
+        if self.closed {
+            return None;
+        }
+        // What failed is written again now.
+        let _ = self.end_write();
+        self.hurry();
+        let job = self.start_write(now);
+        (self.closed, self.under_way) = (true, None);
+        job
+    }
+
+    /// Closes the store and removes its directory.
+    ///
+    /// # Errors
+    /// The directory could not be removed.
+    pub fn delete(&mut self) -> StoreResult<()> {
+        if self.closed {
+            return Ok(());
+        }
+        self.closed = true;
+        // A file that is still being written would keep its directory from being removed.
+        if let Some(job) = self.under_way.take() {
+            job.abandon();
+        }
+        self.files.as_mut().map_or(Ok(()), ConsumerFiles::remove)
+    }
+
+    /// Closes the store of a stream that is being deleted with everything in it.
+    pub fn stream_deleted(&mut self) {
+        self.closed = true;
+        // The job must not touch the files of a new consumer with the same path.
+        if let Some(job) = self.under_way.take() {
+            job.abandon();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

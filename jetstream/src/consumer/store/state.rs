@@ -1,0 +1,208 @@
+//! The state of a consumer and the rules by which it changes.
+
+use super::paged_map::PagedMap;
+use super::pending_map::PendingMap;
+use crate::config::{AckPolicy, ConsumerConfig};
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::file::record::MAX_SEQUENCE;
+use crate::types::{ConsumerSequence, SequencePair, StreamSequence};
+use crate::util::time::Timestamp;
+
+/// A message delivered and not yet acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PendingDelivery {
+    /// The consumer sequence of its first delivery.
+    pub sequence: ConsumerSequence,
+    /// When it was delivered last.
+    pub timestamp: Timestamp,
+}
+
+/// How far a consumer has come.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ConsumerState {
+    /// The last delivery.
+    pub delivered: SequencePair,
+    /// Everything up to here is acknowledged.
+    pub ack_floor: SequencePair,
+    /// What is delivered above the floor and not acknowledged.
+    pub pending: PendingMap,
+    /// How often messages were delivered again.
+    pub redelivered: PagedMap<StreamSequence, u64>,
+}
+
+impl ConsumerState {
+    /// Whether anything was delivered, or a start was set.
+    pub fn has_delivered(&self) -> bool {
+        !self.delivered.consumer.is_zero() || !self.delivered.stream.is_zero()
+    }
+
+    /// Whether the parts fit each other.
+    ///
+    /// # Errors
+    /// [`StoreError::SequencesExhausted`], [`StoreError::BadConsumerAckFloor`], [`StoreError::BadStreamAckFloor`],
+    /// [`StoreError::BadPendingEntry`].
+    pub fn check(&self) -> StoreResult<()> {
+        if self.delivered.consumer.get().max(self.delivered.stream.get()) > MAX_SEQUENCE {
+            return Err(StoreError::SequencesExhausted);
+        }
+        if self.ack_floor.consumer > self.delivered.consumer {
+            return Err(StoreError::BadConsumerAckFloor);
+        }
+        if self.ack_floor.stream > self.delivered.stream {
+            return Err(StoreError::BadStreamAckFloor);
+        }
+        let below = self.pending.range(..=self.ack_floor.stream);
+        match below.chain(self.pending.range(self.delivered.stream.next()..)).next() {
+            Some((sequence, _)) => Err(StoreError::BadPendingEntry(sequence.get())),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether this state is behind `current`.
+    pub fn is_older_than(&self, current: &ConsumerState) -> bool {
+        self.delivered.consumer < current.delivered.consumer
+            || self.ack_floor.stream < current.ack_floor.stream
+    }
+
+    pub(super) fn set_starting(&mut self, sequence: StreamSequence) {
+        self.delivered.stream = sequence;
+        self.ack_floor.stream = sequence;
+    }
+
+    pub(super) fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
+        for (own, other) in [(&mut self.delivered, delivered), (&mut self.ack_floor, floor)] {
+            own.consumer = own.consumer.max(other.consumer);
+            own.stream = own.stream.max(other.stream);
+        }
+        self.pending.take_below(&self.ack_floor.stream.next());
+    }
+
+    /// How many entries it has. Encoding takes time in proportion.
+    pub fn entries(&self) -> usize {
+        self.pending.len() + self.redelivered.len()
+    }
+
+    /// Returns whether the state changed; so do the functions below.
+    pub(super) fn update_starting(&mut self, policy: AckPolicy, sequence: StreamSequence) -> bool {
+        if sequence <= self.delivered.stream {
+            return false;
+        }
+        self.delivered.stream = sequence;
+        if policy == AckPolicy::None {
+            self.ack_floor.stream = sequence;
+        }
+        true
+    }
+
+    pub(super) fn update_delivered(
+        &mut self,
+        config: &ConsumerConfig,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+        count: u64,
+        timestamp: Timestamp,
+    ) -> StoreResult<bool> {
+        let acknowledges = config.ack_policy != AckPolicy::None;
+        if count != 1 && !acknowledges {
+            return Err(StoreError::NoAckPolicy);
+        }
+        // A replayed log may tell of deliveries that are long acknowledged.
+        if consumer <= self.ack_floor.consumer {
+            return Ok(false);
+        }
+        if acknowledges {
+            if stream > self.delivered.stream {
+                let delivery = PendingDelivery { sequence: consumer, timestamp };
+                self.pending.insert(stream, delivery);
+            } else {
+                self.pending.set_time(stream, timestamp);
+            }
+        } else {
+            self.ack_floor.consumer = self.ack_floor.consumer.max(consumer);
+            if stream > self.delivered.stream {
+                self.ack_floor.stream = stream;
+            }
+        }
+        self.delivered.consumer = self.delivered.consumer.max(consumer);
+        self.delivered.stream = self.delivered.stream.max(stream);
+        if count > 1 {
+            let limit = u64::try_from(config.max_deliver).unwrap_or(0);
+            if limit > 0 && count > limit {
+                self.pending.remove(&stream);
+            }
+            let before = self.redelivered.get(&stream).copied().unwrap_or(0);
+            self.redelivered.insert(stream, before.max(count - 1));
+        }
+        Ok(true)
+    }
+
+    pub(super) fn update_acks(
+        &mut self,
+        policy: AckPolicy,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+    ) -> (bool, StoreResult<()>) {
+        if policy == AckPolicy::None {
+            return (false, Err(StoreError::NoAckPolicy));
+        }
+        let forgotten = self.redelivered.remove(&stream).is_some();
+        if consumer <= self.ack_floor.consumer {
+            return (forgotten, Ok(()));
+        }
+        let Some(pending) = self.pending.remove(&stream) else {
+            return (forgotten, Err(StoreError::MessageNotFound));
+        };
+        if matches!(policy, AckPolicy::All | AckPolicy::FlowControl) {
+            self.ack_floor = SequencePair { consumer, stream };
+            self.pending.take_below(&stream.next());
+            self.redelivered.take_below(&stream.next());
+        } else {
+            self.raise_floor(consumer, stream, pending);
+        }
+        (true, Ok(()))
+    }
+
+    /// Raises the floor after one message was acknowledged, for a consumer that acknowledges each.
+    fn raise_floor(
+        &mut self,
+        consumer: ConsumerSequence,
+        stream: StreamSequence,
+        pending: PendingDelivery,
+    ) {
+        // What counts is the first delivery, when that is known.
+        let consumer =
+            if pending.sequence.is_zero() { consumer } else { consumer.min(pending.sequence) };
+        if self.pending.is_empty() {
+            self.ack_floor = self.delivered;
+        } else if consumer == self.ack_floor.consumer.next() {
+            self.ack_floor = SequencePair { consumer, stream };
+            if self.delivered.consumer > consumer {
+                self.raise_floor_to_next_pending();
+            }
+        }
+    }
+
+    /// The floor lies just before the next message that is pending.
+    fn raise_floor_to_next_pending(&mut self) {
+        let from = self.ack_floor.stream.next();
+        if from > self.delivered.stream {
+            return;
+        }
+        // Mostly nothing is pending below, and the next one is the first.
+        let next = match self.pending.first_key_value() {
+            Some((first, _)) if *first < from => self.pending.range(from..).next(),
+            first => first,
+        };
+        if let Some((stream, pending)) =
+            next.filter(|(stream, _)| **stream <= self.delivered.stream)
+            && !pending.sequence.is_zero()
+        {
+            self.ack_floor =
+                SequencePair { consumer: pending.sequence.previous(), stream: stream.previous() };
+        }
+    }
+
+    pub(super) fn remove_redelivered_below(&mut self, sequence: StreamSequence) -> bool {
+        !self.redelivered.take_below(&sequence).is_empty()
+    }
+}

@@ -1,0 +1,239 @@
+//! How a consumer reacts to messages stored in or removed from its stream.
+
+use super::acks::UNACKED_DELETED;
+use super::delivery::is_gone;
+use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::{Consumer, Turn};
+use crate::store::Store;
+use crate::store::error::StoreError;
+use crate::store::read_budget::quickly;
+use crate::types::StreamSequence;
+use crate::util::work_counter;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use sublist::subject;
+
+/// How what was purged relates to what the consumer delivers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purged {
+    /// Nothing of it.
+    Nothing,
+    /// All of it, up to the new first message.
+    All,
+    /// Some of it.
+    Some,
+}
+
+impl Consumer {
+    /// The stream stored a message. To be called for every message whose subject matches, in
+    /// order; for others it costs one comparison.
+    pub fn stored(&mut self, sequence: StreamSequence, subject: &[u8]) {
+        if self.is_silent() || !self.filter.matches(subject) {
+            return;
+        }
+        if sequence > self.counted_through {
+            self.num_pending += 1;
+        }
+        if sequence < self.progress.next_stream {
+            return;
+        }
+        if self.caught_up {
+            self.caught_up = false;
+            self.progress.next_stream = sequence;
+        }
+        if !self.ready {
+            self.ready = self.can_deliver() && !self.is_at_max_ack_pending();
+        }
+    }
+
+    /// Whether messages of that subject are for this consumer.
+    pub fn takes(&self, subject: &[u8]) -> bool {
+        self.filter.matches(subject)
+    }
+
+    /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be on subjects
+    /// that no longer match.
+    pub fn holds_deliveries(&self) -> bool {
+        !self.progress.pending.is_empty()
+            || !self.progress.redelivered.is_empty()
+            || self.skip_list.is_some()
+    }
+
+    /// One message went away: it was deleted, expired, or pushed out by a limit. To be called where
+    /// the subject matches, or [`Consumer::holds_deliveries`].
+    pub fn removed(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence, subject: &[u8]) {
+        if self.is_silent() {
+            return;
+        }
+        self.uncount_removed(sequence, subject);
+        if self.progress.pending.contains_key(&sequence) {
+            self.terminate_gone(turn, sequence, UNACKED_DELETED);
+        } else if self.progress.redelivered.remove(&sequence).is_some() {
+            self.redelivery.remove(sequence);
+            // With sequence 0, only the count of redeliveries is forgotten.
+            self.record_acked(0.into(), sequence, turn.now);
+        }
+        self.check_invariants();
+    }
+
+    fn uncount_removed(&mut self, sequence: StreamSequence, subject: &[u8]) {
+        if let Some(resume) = self.skip_list.as_ref().map(|list| list.resume)
+            && sequence <= resume
+        {
+            // Of what was there at the start, only the last of each subject are counted.
+            if self.skip(sequence) {
+                self.num_pending -= 1;
+            }
+        } else if sequence >= self.progress.next_stream && self.filter.matches(subject) {
+            self.num_pending -= 1;
+        }
+    }
+
+    /// Many messages went away at once, from the start of the stream or anywhere in it. False if the call must be repeated
+    /// before anything else happens to consumer or stream: many pending messages are checked in parts.
+    pub fn removed_many(&mut self, turn: &mut Turn<'_>) -> bool {
+        if self.is_silent() {
+            self.removal_cursor = StreamSequence::ZERO;
+            return true;
+        }
+        self.forget_removed_redeliveries(turn);
+        let is_done = self.check_floor(turn);
+        if is_done {
+            self.recount(turn);
+        }
+        self.check_invariants();
+        is_done
+    }
+
+    /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the first that
+    /// is left, or comes next. False if the call must be repeated, as for [`Consumer::removed_many`].
+    pub fn purged(
+        &mut self,
+        turn: &mut Turn<'_>,
+        purged: Option<&str>,
+        first: StreamSequence,
+    ) -> bool {
+        let from = std::mem::take(&mut self.removal_cursor);
+        if self.is_silent() {
+            return true;
+        }
+        let state = turn.store.fast_state();
+        let (kind, first) = match purged.filter(|purged| !purged.is_empty()) {
+            None => (Purged::All, state.first_seq),
+            Some(purged) => match self.share_of(purged) {
+                Purged::All => (Purged::All, first),
+                other => (other, state.first_seq),
+            },
+        };
+        if kind != Purged::Nothing {
+            if from.is_zero() && !self.drop_purged_skips(turn, first) {
+                return false;
+            }
+            if let Some(next) = self.drop_purged(turn, from, first, kind == Purged::Some) {
+                self.removal_cursor = next;
+                return false;
+            }
+            self.end_purge();
+        }
+        self.forget_removed_redeliveries(turn);
+        self.recount(turn);
+        self.check_invariants();
+        true
+    }
+
+    /// How much of what the consumer delivers is part of `purged`.
+    fn share_of(&self, purged: &str) -> Purged {
+        let purged = purged.as_bytes();
+        let mut filters = self.config().filters().map(str::as_bytes).peekable();
+        if filters.peek().is_none() {
+            return Purged::Some;
+        }
+        let (mut all, mut some) = (true, false);
+        for filter in filters {
+            let is_part = subject::is_subset_match(filter, purged);
+            all &= is_part;
+            some |= is_part || subject::subjects_overlap(filter, purged);
+        }
+        match (all, some) {
+            (true, _) => Purged::All,
+            (false, true) => Purged::Some,
+            (false, false) => Purged::Nothing,
+        }
+    }
+
+    /// Advances past the purged messages, and forgets a part of them that begins at `from`. With `look`, also checks
+    /// whether messages after `first` still exist. Returns where the next part begins.
+    fn drop_purged(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: StreamSequence,
+        first: StreamSequence,
+        look: bool,
+    ) -> Option<StreamSequence> {
+        let progress = &mut self.progress;
+        progress.next_stream = progress.next_stream.max(first);
+        let is_behind = progress.floor.stream < first;
+        if !look {
+            // Nothing of what the consumer delivers is left below.
+            progress.redelivered.take_below(&first);
+        }
+        let rest = (Included(from), if look { Unbounded } else { Excluded(first) });
+        let ends = [
+            progress.pending.range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
+            progress.redelivered.range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
+        ];
+        let next = ends.into_iter().flatten().min();
+        if is_behind && next.is_none() {
+            progress.floor.stream = first.previous();
+        }
+        let part = (rest.0, next.map_or(rest.1, Excluded));
+        let mut is_purged = |stream: &StreamSequence| {
+            look && absence(turn.store, *stream).is_some_and(|error| is_gone(&error))
+        };
+        let pending = progress.pending.range(part).map(|(stream, _)| *stream);
+        let mut gone: Vec<StreamSequence> =
+            pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
+        gone.extend(progress.redelivered.range(part).map(|(stream, _)| *stream).filter(is_purged));
+        work_counter::count(gone.len());
+        for stream in &gone {
+            progress.pending.remove(stream);
+            progress.redelivered.remove(stream);
+            self.redelivery.remove(*stream);
+        }
+        self.record_dropped(&gone);
+        gone.into_iter().for_each(|stream| self.forget_pending(stream));
+        next
+    }
+
+    /// Moves the floor up to the deliveries that a purge has left.
+    fn end_purge(&mut self) {
+        let progress = &mut self.progress;
+        if let Some((_, awaited)) = progress.pending.first_key_value() {
+            progress.floor.consumer = progress.floor.consumer.max(awaited.sequence.previous());
+        } else {
+            progress.floor = progress.delivered();
+        }
+        self.ready = true;
+        self.record_state("purge");
+    }
+
+    /// Of the last messages of each subject, those that were purged are not delivered. False if more are to be checked.
+    fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) -> bool {
+        let Some(list) = &mut self.skip_list else { return true };
+        list.sequences.take_below(&first);
+        let rest = list.sequences.range(list.purge_cursor..).map(|(stream, ())| *stream);
+        let part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN).collect();
+        work_counter::count(part.len());
+        for stream in part.iter().filter(|stream| absence(turn.store, **stream).is_some()) {
+            list.sequences.remove(stream);
+        }
+        let next = part.get(MAX_CHECKED_PER_TURN - 1).map(|last| last.next());
+        list.purge_cursor = next.unwrap_or_default();
+        self.end_empty_skip_list();
+        next.is_none()
+    }
+}
+
+/// Why a message cannot be loaded; `None` if the store has it. A store knows that without reading the message.
+fn absence(store: &mut dyn Store, sequence: StreamSequence) -> Option<StoreError> {
+    quickly(store, &mut 0, |store| store.load(sequence).err()).flatten()
+}

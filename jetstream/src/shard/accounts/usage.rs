@@ -1,0 +1,480 @@
+//! Usage, limits and reservations of accounts and the server.
+//!
+//! Every stored message changes these numbers and is checked against them, on all shards at once. So each shard
+//! counts in a cache line of its own, and takes a *lease* on somewhat more than it holds. While the sum of the
+//! leases is within a limit, a check reads only that sum, which changes once in [`LEASE_BYTES`]. Nearer to the limit
+//! it adds up the exact counts. Shards that store at the same moment can pass a limit by one message each.
+
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::responses::AccountLimits;
+use crate::config::{StorageType, StreamConfig};
+use crate::shard::ShardId;
+use crate::stream::context::Resources;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+
+/// The name of the limits of an account without tiers.
+pub const UNTIERED: &str = "";
+
+/// The limits of an account: under one name without tiers, or one set a tier.
+pub type Tiers = BTreeMap<String, AccountLimits>;
+
+/// How many bytes a shard leases beyond its usage, and how far its usage changes before it renews the lease.
+pub const LEASE_BYTES: i64 = 256 << 10;
+
+/// One number for memory and one for files.
+#[derive(Debug, Default)]
+struct ByStorage {
+    memory: AtomicI64,
+    files: AtomicI64,
+}
+
+impl ByStorage {
+    fn of(&self, storage: StorageType) -> &AtomicI64 {
+        match storage {
+            StorageType::Memory => &self.memory,
+            StorageType::File => &self.files,
+        }
+    }
+
+    fn get(&self, storage: StorageType) -> i64 {
+        self.of(storage).load(Ordering::Relaxed)
+    }
+
+    fn add(&self, storage: StorageType, delta: i64) {
+        self.of(storage).fetch_add(delta, Ordering::Relaxed);
+    }
+
+    fn set(&self, memory: i64, files: i64) {
+        self.memory.store(memory, Ordering::Relaxed);
+        self.files.store(files, Ordering::Relaxed);
+    }
+}
+
+/// The count of one shard, which alone writes it. Processors fetch cache lines in pairs.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Share {
+    held: ByStorage,
+    /// At least `held`.
+    leased: ByStorage,
+}
+
+/// Bytes in memory and in files. Every shard reads it for every message, so it shares its cache lines with nothing.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub struct Bytes {
+    /// Bytes that belong to no shard: reservations, and archives that are being restored.
+    common: ByStorage,
+    /// By shard; one that has stored nothing here has none.
+    shares: Box<[OnceLock<Box<Share>>]>,
+    /// The sum of the shards' leases.
+    leased: ByStorage,
+    /// What the other servers of a cluster hold.
+    remote: ByStorage,
+}
+
+/// What an account holds of one tier on one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TierBytes {
+    /// The tier.
+    pub name: String,
+    /// Bytes in memory.
+    pub memory: i64,
+    /// Bytes in files.
+    pub storage: i64,
+}
+
+/// What an account uses on one server of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalUsage {
+    /// Its tiers; at least one.
+    pub tiers: Vec<TierBytes>,
+    /// Replies of the API.
+    pub api_total: u64,
+    /// Those that were errors.
+    pub api_errors: u64,
+}
+
+impl Bytes {
+    /// Zero bytes on each of `count` shards.
+    pub fn for_shards(count: usize) -> Bytes {
+        Bytes { shares: (0..count).map(|_| OnceLock::new()).collect(), ..Bytes::default() }
+    }
+
+    /// The bytes on this server.
+    pub fn get(&self, storage: StorageType) -> i64 {
+        let shares = self.shares.iter().filter_map(OnceLock::get);
+        shares
+            .map(|share| share.held.get(storage))
+            .fold(self.common.get(storage), i64::saturating_add)
+    }
+
+    /// The bytes on all servers.
+    pub fn everywhere(&self, storage: StorageType) -> i64 {
+        self.get(storage).saturating_add(self.remote.get(storage))
+    }
+
+    /// Whether all servers together hold more than `limit`.
+    fn exceed(&self, storage: StorageType, limit: i64) -> bool {
+        let parts = [&self.common, &self.leased, &self.remote];
+        let at_most = parts.iter().map(|part| part.get(storage)).fold(0, i64::saturating_add);
+        at_most > limit && self.everywhere(storage) > limit
+    }
+
+    /// Sets the bytes on the other servers.
+    pub fn set_remote(&self, memory: i64, files: i64) {
+        self.remote.set(memory, files);
+    }
+
+    /// Adds or subtracts bytes that belong to no shard.
+    pub fn add(&self, storage: StorageType, delta: i64) {
+        self.common.add(storage, delta);
+    }
+
+    /// Adds or subtracts bytes on the calling shard.
+    pub(crate) fn add_on(&self, shard: ShardId, storage: StorageType, delta: i64) {
+        let Some(share) = self.shares.get(shard.index) else { return self.add(storage, delta) };
+        let share = share.get_or_init(Box::default);
+        let (held, leased) =
+            (share.held.get(storage).saturating_add(delta), share.leased.get(storage));
+        if held > leased || leased.saturating_sub(held) > 2 * LEASE_BYTES {
+            let change = held.saturating_add(LEASE_BYTES).saturating_sub(leased);
+            self.leased.add(storage, change);
+            share.leased.add(storage, change);
+        }
+        share.held.of(storage).store(held, Ordering::Relaxed);
+    }
+
+    /// Resets the calling shard's bytes to zero.
+    pub(crate) fn clear_on(&self, shard: ShardId) {
+        let Some(share) = self.shares.get(shard.index).and_then(OnceLock::get) else { return };
+        for storage in [StorageType::Memory, StorageType::File] {
+            self.add_on(shard, storage, share.held.get(storage).saturating_neg());
+        }
+    }
+}
+
+/// The server's usage and limits.
+#[derive(Debug, Default)]
+pub struct ServerUsage {
+    /// Bytes in use.
+    pub used: Bytes,
+    /// Bytes reserved by streams.
+    pub reserved: Bytes,
+    /// The byte limits.
+    max: ByStorage,
+    /// The consumer limit of streams that have no other.
+    max_consumers: AtomicI64,
+    /// See [`Resources::is_disk_full`].
+    pub(crate) is_disk_full: AtomicBool,
+}
+
+impl ServerUsage {
+    /// An empty server with these byte limits and this shard count.
+    pub fn new(max_memory: i64, max_store: i64, shards: usize) -> ServerUsage {
+        let usage = ServerUsage { used: Bytes::for_shards(shards), ..ServerUsage::default() };
+        usage.set_max(max_memory, max_store);
+        usage
+    }
+
+    /// The server's byte limit.
+    pub fn max(&self, storage: StorageType) -> i64 {
+        self.max.get(storage)
+    }
+
+    /// The consumer limit of streams that have no other; no limit if zero or less.
+    pub fn max_consumers(&self) -> i64 {
+        self.max_consumers.load(Ordering::Relaxed)
+    }
+
+    /// Sets the consumer limit of streams that have no other.
+    pub fn set_max_consumers(&self, count: i64) {
+        self.max_consumers.store(count, Ordering::Relaxed);
+    }
+
+    /// Sets the server's byte limits.
+    pub fn set_max(&self, memory: i64, store: i64) {
+        self.max.set(memory, store);
+    }
+}
+
+/// An account's usage and limits, by tier. The limits may change while its streams read them. Each shard has its own
+/// instance, because even a read writes to the lock; the shards share the tiers' [`Bytes`].
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub struct AccountUsage {
+    tiers: RwLock<BTreeMap<String, (AccountLimits, Arc<Bytes>)>>,
+}
+
+/// A tier of an account.
+#[derive(Debug)]
+pub struct Tier {
+    /// Its name, [`UNTIERED`] for that of accounts without tiers.
+    pub name: String,
+    /// Its limits.
+    pub limits: AccountLimits,
+    /// Its usage.
+    pub used: Arc<Bytes>,
+}
+
+impl AccountUsage {
+    fn read(&self) -> RwLockReadGuard<'_, BTreeMap<String, (AccountLimits, Arc<Bytes>)>> {
+        // Nothing panics while it holds the lock, and the map is whole at all times.
+        self.tiers.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the limits. `used` returns the named tier's byte counter, which all shards share.
+    pub fn set_limits(&self, limits: &Tiers, used: impl Fn(&str) -> Arc<Bytes>) {
+        let tiers = limits.iter().map(|(name, limits)| (name.clone(), (*limits, used(name))));
+        let tiers = tiers.collect();
+        *self.tiers.write().unwrap_or_else(PoisonError::into_inner) = tiers;
+    }
+
+    /// The tier for streams with this replica count.
+    pub fn tier(&self, replicas: i64) -> Option<Tier> {
+        self.with_tier(replicas, |name, limits, used| Tier {
+            name: name.to_owned(),
+            limits: *limits,
+            used: used.clone(),
+        })
+    }
+
+    /// Borrows that tier on the message path, where a clone would write to a reference count that shards share.
+    pub(crate) fn with_tier<T>(
+        &self,
+        replicas: i64,
+        look: impl FnOnce(&str, &AccountLimits, &Arc<Bytes>) -> T,
+    ) -> Option<T> {
+        let tiers = self.read();
+        let found = tiers.get_key_value(UNTIERED);
+        let (name, (limits, used)) = found.or_else(|| tiers.get_key_value(&tier_name(replicas)))?;
+        Some(look(name, limits, used))
+    }
+
+    /// Whether there are tiers.
+    pub fn is_tiered(&self) -> bool {
+        !self.read().contains_key(UNTIERED)
+    }
+
+    /// Whether any shard holds bytes of the account.
+    pub fn has_bytes(&self) -> bool {
+        let has_bytes =
+            |used: &Bytes| used.get(StorageType::Memory) + used.get(StorageType::File) > 0;
+        self.read().values().any(|(_, used)| has_bytes(used))
+    }
+
+    /// All tiers.
+    pub fn tiers(&self) -> Vec<Tier> {
+        let tier = |(name, (limits, used)): (&String, &(AccountLimits, Arc<Bytes>))| Tier {
+            name: name.clone(),
+            limits: *limits,
+            used: used.clone(),
+        };
+        self.read().iter().map(tier).collect()
+    }
+}
+
+/// The name of the tier for this replica count.
+pub fn tier_name(replicas: i64) -> String {
+    format!("R{}", replicas.max(1))
+}
+
+/// The limit of an account for one kind of storage.
+pub fn storage_limit(limits: &AccountLimits, storage: StorageType) -> i64 {
+    match storage {
+        StorageType::Memory => limits.max_memory,
+        StorageType::File => limits.max_storage,
+    }
+}
+
+/// The error for a kind of storage that has no room.
+pub fn exceeded(storage: StorageType) -> ApiError {
+    match storage {
+        StorageType::Memory => ErrorKind::MemoryResourcesExceeded.into(),
+        StorageType::File => ErrorKind::StorageResourcesExceeded.into(),
+    }
+}
+
+/// Bytes that count as used before their stream exists. Dropping the claim releases them.
+#[derive(Debug)]
+pub struct Claim {
+    server: Arc<ServerUsage>,
+    /// The account's limit and usage.
+    account: Option<(i64, Arc<Bytes>)>,
+    storage: StorageType,
+    bytes: i64,
+}
+
+impl Claim {
+    /// An empty claim for a stream of this configuration.
+    pub fn new(server: Arc<ServerUsage>, account: &AccountUsage, config: &StreamConfig) -> Claim {
+        let storage = config.storage;
+        let tier = account.tier(config.num_replicas);
+        let account = tier.map(|tier| (storage_limit(&tier.limits, storage), tier.used));
+        Claim { server, account, storage, bytes: 0 }
+    }
+
+    /// Raises the claim to `bytes`, if it is lower.
+    ///
+    /// # Errors
+    /// When the server or the account lacks the room.
+    pub fn raise(&mut self, bytes: u64) -> Result<(), ApiError> {
+        let bytes = i64::try_from(bytes).map_err(|_| exceeded(self.storage))?;
+        self.add(bytes.saturating_sub(self.bytes).max(0));
+        let is_over = |limit: i64, held: &Bytes| limit >= 0 && held.get(self.storage) > limit;
+        if is_over(self.server.max(self.storage), &self.server.used)
+            || self.account.as_ref().is_some_and(|(limit, used)| is_over(*limit, used))
+        {
+            return Err(exceeded(self.storage));
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, bytes: i64) {
+        self.bytes += bytes;
+        self.server.used.add(self.storage, bytes);
+        if let Some((_, used)) = &self.account {
+            used.add(self.storage, bytes);
+        }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.add(-self.bytes);
+    }
+}
+
+/// The usage and limits that a stream checks for room.
+#[derive(Debug)]
+pub struct StreamResources {
+    /// The server's part.
+    pub server: Arc<ServerUsage>,
+    /// The account's part.
+    pub account: Arc<AccountUsage>,
+}
+
+impl Resources for StreamResources {
+    fn is_disk_full(&self) -> bool {
+        self.server.is_disk_full.load(Ordering::Relaxed)
+    }
+
+    fn account_limit(&self, storage: StorageType) -> Option<u64> {
+        self.account.read().values().try_fold(0_u64, |sum, (limits, _)| {
+            Some(sum.saturating_add(u64::try_from(storage_limit(limits, storage)).ok()?))
+        })
+    }
+
+    fn server_exhausted(&self, storage: StorageType) -> bool {
+        let max = self.server.max(storage);
+        max >= 0 && self.server.used.exceed(storage, max)
+    }
+
+    fn account_allows(
+        &self,
+        storage: StorageType,
+        replicas: i64,
+        bytes: u64,
+    ) -> Result<(), ApiError> {
+        let exceeds = |name: &str, limits: &AccountLimits, used: &Arc<Bytes>| {
+            let limit = storage_limit(limits, storage);
+            if limit < 0 {
+                return false;
+            }
+            let copies = replicas.max(1);
+            let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(copies);
+            let limit = if name == UNTIERED { limit } else { limit.saturating_mul(copies) };
+            used.exceed(storage, limit - bytes)
+        };
+        match self.account.with_tier(replicas, exceeds) {
+            None => Err(ErrorKind::NoLimits.into()),
+            Some(true) => Err(ErrorKind::AccountResourcesExceeded.into()),
+            Some(false) => Ok(()),
+        }
+    }
+}
+
+/// The bytes that a stream reserves in its account: for one replica with tiers, otherwise for all replicas.
+pub fn account_reservation(config: &StreamConfig, tiered: bool) -> i64 {
+    // A stream without a limit still needs something.
+    let bytes = if config.max_bytes < 0 { 1 } else { config.max_bytes };
+    if tiered { bytes } else { bytes.saturating_mul(config.num_replicas.max(1)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limits(max_storage: i64) -> AccountLimits {
+        AccountLimits { max_storage, ..AccountLimits::UNLIMITED }
+    }
+
+    fn resources(tiers: &[(&str, AccountLimits)]) -> StreamResources {
+        let tiers: Tiers = tiers.iter().map(|(name, l)| ((*name).to_owned(), *l)).collect();
+        let account = Arc::new(AccountUsage::default());
+        account.set_limits(&tiers, |_| Arc::new(Bytes::for_shards(1)));
+        StreamResources { server: Arc::new(ServerUsage::new(100, 1_000, 1)), account }
+    }
+
+    #[test]
+    fn limits_are_exact_although_shards_seldom_write_what_they_share() {
+        let (bytes, storage) = (Bytes::for_shards(3), StorageType::File);
+        let (mut total, mut shared_writes) = (0, 0);
+        for step in 0..60_000 {
+            let delta = if step < 30_000 { 128 } else { -128 };
+            let before = bytes.leased.get(storage);
+            bytes.add_on(ShardId { index: step % 3, count: 3, first: 0 }, storage, delta);
+            shared_writes += i64::from(bytes.leased.get(storage) != before);
+            total += delta;
+            assert_eq!(bytes.get(storage), total);
+            assert!(bytes.exceed(storage, total - 1) && !bytes.exceed(storage, total));
+        }
+        assert!(shared_writes <= 60_000 * 128 / LEASE_BYTES + 3, "{shared_writes}");
+    }
+
+    #[test]
+    fn accounts_count_all_copies_unless_they_have_tiers() {
+        let flat = resources(&[(UNTIERED, limits(100))]);
+        assert!(flat.account_allows(StorageType::File, 1, 100).is_ok());
+        assert!(flat.account_allows(StorageType::File, 3, 34).is_err());
+        assert!(flat.account_allows(StorageType::Memory, 1, 1 << 40).is_ok());
+        let tiered = resources(&[("R3", limits(100))]);
+        assert!(tiered.account_allows(StorageType::File, 3, 100).is_ok());
+        assert!(tiered.account_allows(StorageType::File, 3, 101).is_err());
+        let missing = tiered.account_allows(StorageType::File, 1, 1).expect_err("no such tier");
+        assert!(missing.is(ErrorKind::NoLimits));
+    }
+
+    #[test]
+    fn reservations_count_all_copies_unless_the_account_has_tiers() {
+        let (max, half) = (i64::MAX, i64::MAX / 2 + 1);
+        for (tiered, num_replicas, max_bytes, expected) in [
+            (false, 3, 0, 0),
+            (false, 1, 100, 100),
+            (false, 0, 100, 100),
+            (false, 3, 100, 300),
+            (false, 5, 100, 500),
+            (true, 1, 100, 100),
+            (true, 3, 100, 100),
+            (false, 3, max, max),
+            (false, 2, half, max),
+            (true, 3, max, max),
+        ] {
+            let config = StreamConfig { num_replicas, max_bytes, ..StreamConfig::default() };
+            let reserved = account_reservation(&config, tiered);
+            assert_eq!(reserved, expected, "{tiered} {num_replicas} {max_bytes}");
+        }
+    }
+
+    #[test]
+    fn a_server_is_exhausted_once_it_holds_more_than_it_may() {
+        let resources = resources(&[]);
+        resources.server.used.add(StorageType::Memory, 100);
+        assert!(!resources.server_exhausted(StorageType::Memory));
+        resources.server.used.add(StorageType::Memory, 1);
+        assert!(resources.server_exhausted(StorageType::Memory));
+        assert!(!resources.server_exhausted(StorageType::File));
+    }
+}

@@ -1,0 +1,227 @@
+//! Creating streams.
+//!
+//! Creating a file waits for the file system's journal, which is slow while other streams sync. So a task creates
+//! the files of a new stream. Control has its name and subjects meanwhile, and requests about it wait. For a cluster, see
+//! [`Shard::open_ahead`].
+
+use crate::api::error::ErrorKind;
+use crate::api::subjects::{Call, StreamCall};
+use crate::config::{StorageType, StreamConfig};
+use crate::shard::api::dispatch::{
+    ApiResponse, ApiResult, PendingRequest, Request, response_or_error,
+};
+use crate::shard::api::info::InfoOptions;
+use crate::shard::catalog::Existing;
+use crate::shard::catalog::validate::Planned;
+use crate::shard::commit::pending_replies::SyncTarget;
+use crate::shard::recovery::open::OwnedFiles;
+use crate::shard::recovery::paths;
+use crate::shard::scheduler::job::Task;
+use crate::shard::{Host, Level, Shard};
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
+use crate::stream::Action;
+use crate::util::time::Timestamp;
+use std::sync::{Arc, Mutex, PoisonError};
+
+type NewStore = StoreResult<Box<dyn Store>>;
+
+/// A stream whose files are being created.
+pub(crate) struct Creation {
+    config: StreamConfig,
+    created: Timestamp,
+    requester: PendingRequest,
+    store: Arc<Mutex<PendingStore>>,
+}
+
+/// A store that is created by the first thread that needs it.
+struct PendingStore {
+    create: Option<Box<dyn FnOnce() -> NewStore + Send>>,
+    result: Option<NewStore>,
+}
+
+impl PendingStore {
+    fn get(&mut self) -> &mut Option<NewStore> {
+        if let Some(create) = self.create.take() {
+            self.result = Some(create());
+        }
+        &mut self.result
+    }
+}
+
+impl Shard {
+    /// Creates a stream, or finds an identical existing one. `None` if the request is answered later.
+    pub(crate) fn create_stream(
+        &mut self,
+        request: &Request<'_>,
+        requested: &StreamConfig,
+        pedantic: bool,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> ApiResult<Option<u64>> {
+        let account = request.account;
+        let name = (account.to_owned(), requested.name.clone());
+        if self.creations.contains_key(&name) {
+            // A long request gets here after a task has decoded it.
+            self.queue_by_name(account, request.message.clone(), request.requester);
+            return Ok(None);
+        }
+        let existing = self.existing(account, &requested.name);
+        let config =
+            match self.catalog.planner(account).assign_new(existing, requested, pedantic)? {
+                Planned::New(config) => config,
+                Planned::There(_) => return self.find_stream(request, &requested.name).map(Some),
+            };
+        if config.storage == StorageType::Memory {
+            return self.open_new_stream(account, config, now, false, now, out).map(Some);
+        }
+        let create = Box::new(self.store_creator(account, &config, now, now));
+        let store = Arc::new(Mutex::new(PendingStore { create: Some(create), result: None }));
+        let creation = Creation {
+            config,
+            created: now,
+            requester: PendingRequest::of(request),
+            store: store.clone(),
+        };
+        self.waiting_bytes += creation.requester.bytes();
+        self.creations.insert(name.clone(), creation);
+        self.waiting_by_name.entry(name.clone()).or_default();
+        let task =
+            Task::new(move || _ = store.lock().unwrap_or_else(PoisonError::into_inner).get());
+        self.start_short_task(account, task, |engine, now, out| {
+            engine.end_creation(name, now, out)
+        });
+        Ok(None)
+    }
+
+    fn existing(&self, account: &str, name: &str) -> Existing<'_> {
+        if self.is_offline(account, name) || self.is_being_placed(account, name) {
+            return Existing::Unavailable;
+        }
+        let running = self.stream_id(account, name).and_then(|id| self.stream(id));
+        running.map_or(Existing::Nothing, |stream| Existing::Running(stream.config()))
+    }
+
+    /// Adds a stream whose files a task was to create, and answers. Waits for the files if the task has not finished.
+    pub(crate) fn end_creation(
+        &mut self,
+        name: (String, String),
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let Some(Creation { config, created, requester, store }) = self.creations.remove(&name)
+        else {
+            return;
+        };
+        self.waiting_bytes = self.waiting_bytes.saturating_sub(requester.bytes());
+        let store = store.lock().unwrap_or_else(PoisonError::into_inner).get().take();
+        let store = store.unwrap_or(Err(StoreError::Closed));
+        let added = self.add_new_stream(&name.0, config, created, store, false, now, out);
+        let response = self.creation_response(added, now);
+        requester.respond(self, response, now, out);
+        self.dispatch_requests(name, now, out);
+    }
+
+    /// The streams of an account whose files are being created.
+    pub(crate) fn being_created<'a>(
+        &'a self,
+        account: &'a str,
+    ) -> impl Iterator<Item = &'a String> {
+        let later = self.creations.range((account.to_owned(), String::new())..);
+        later.map_while(move |((owner, name), _)| (owner == account).then_some(name))
+    }
+
+    /// The reply to a stream's creation, which is sent when that is durable.
+    pub(crate) fn creation_response(
+        &mut self,
+        created: ApiResult<u64>,
+        now: Timestamp,
+    ) -> ApiResponse {
+        let awaited = created.as_ref().ok().copied().map(SyncTarget::Stream);
+        let shown = InfoOptions { versions: true, did_create: true, ..InfoOptions::default() };
+        let info = created.and_then(|id| {
+            self.stream_info(id, shown, now).ok_or_else(|| ErrorKind::StreamNotFound.into())
+        });
+        response_or_error(&Call::Stream { stream: "", call: StreamCall::Create }, info)
+            .once_durable(awaited)
+    }
+
+    /// Creates a stream that control has recorded, with the creation time `created`. A failure removes the record.
+    pub(crate) fn open_new_stream(
+        &mut self,
+        account: &str,
+        config: StreamConfig,
+        created: Timestamp,
+        is_copy: bool,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> ApiResult<u64> {
+        let store = self.store_creator(account, &config, created, now)();
+        self.add_new_stream(account, config, created, store, is_copy, now, out)
+    }
+
+    /// A function that creates the store of a stream that control has recorded, on any thread.
+    pub(crate) fn store_creator(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+        created: Timestamp,
+        now: Timestamp,
+    ) -> impl FnOnce() -> NewStore + Send + use<> {
+        let siblings =
+            self.accounts.get(account).into_iter().flat_map(|state| state.streams.values());
+        let has_durable_sibling = siblings
+            .filter_map(|id| self.streams.get(id))
+            .any(|entry| !entry.is_new && entry.stream.config().storage == StorageType::File);
+        let (files, catalog) = (OwnedFiles::of(self), self.catalog.clone());
+        let (account, config, created) =
+            (account.to_owned(), config.clone(), created.to_date_time());
+        move || {
+            let files = files.as_files();
+            let dir = paths::stream(&files.settings.store_dir, &account, &config.name);
+            let has_leftovers = config.storage == StorageType::File && {
+                catalog.await_directory_removal();
+                files.disk.exists(&dir)
+            };
+            let mut store =
+                files.create_store(&account, &config, created, has_durable_sibling, now)?;
+            if has_leftovers {
+                // The leftovers of another stream, or of an interrupted creation, have a different configuration or none.
+                store.update_config(config, now)?;
+            }
+            Ok(store)
+        }
+    }
+
+    /// Starts a new stream with its store. If there is none, control forgets the stream.
+    #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
+    pub(crate) fn add_new_stream(
+        &mut self,
+        account: &str,
+        config: StreamConfig,
+        created: Timestamp,
+        store: NewStore,
+        is_copy: bool,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> ApiResult<u64> {
+        let store = store.map_err(|error| {
+            let text =
+                format!("Error creating store for stream '{account} > {}': {error}", config.name);
+            out.log(Level::Error, &text);
+            self.catalog.assignments().unassign(account, &config.name);
+            ErrorKind::StreamCreate.with("error creating store for stream")
+        })?;
+        let id = self.add_replica(account, config, created, (store, None), is_copy, now, out);
+        if let Some(entry) = self.streams.get_mut(&id) {
+            entry.is_new = entry.stream.config().storage == StorageType::File;
+            if !is_copy {
+                entry.stream.advise(Action::Create, now);
+                entry.stream.start(now);
+            }
+        }
+        self.mark_dirty(id);
+        self.pump_stream(id, now, out);
+        Ok(id)
+    }
+}

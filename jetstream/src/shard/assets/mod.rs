@@ -1,0 +1,9 @@
+//! Creating, updating and deleting the streams and consumers of a shard.
+
+pub(crate) mod assignments;
+pub(crate) mod consumers;
+pub(crate) mod create;
+pub(crate) mod delete;
+pub(crate) mod offline;
+pub(crate) mod retention;
+pub(crate) mod update;

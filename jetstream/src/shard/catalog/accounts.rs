@@ -1,0 +1,74 @@
+//! The accounts of a server, and what it has promised them.
+
+use super::{Catalog, lock};
+use crate::api::error::ApiError;
+use crate::api::responses::AccountLimits;
+use crate::config::StorageType;
+use crate::shard::ShardId;
+use crate::shard::accounts::usage;
+use crate::shard::accounts::usage::Tiers;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// An account that at least one shard serves.
+#[derive(Default)]
+pub(super) struct KnownAccount {
+    /// Empty if it may not use JetStream.
+    limits: Arc<Tiers>,
+    shards: BTreeSet<usize>,
+}
+
+impl Catalog {
+    /// Checks that the server can cover the limits of all accounts if those of `account` become `limits`.
+    pub fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
+        let accounts = lock(&self.accounts);
+        for storage in [StorageType::Memory, StorageType::File] {
+            let positive = |limits: &AccountLimits| usage::storage_limit(limits, storage).max(0);
+            let wanted: i64 = limits.values().map(positive).fold(0, i64::saturating_add);
+            if wanted == 0 {
+                continue;
+            }
+            let others = accounts.iter().filter(|(name, _)| *name != account);
+            let others = others.flat_map(|(_, other)| other.limits.values());
+            let promised = others.map(positive).fold(wanted, i64::saturating_add);
+            let max = self.usage.max(storage);
+            let reserved = self.usage.reserved.get(storage).saturating_add(wanted);
+            if promised > max || reserved > max {
+                return Err(usage::exceeded(storage));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that `shard` serves an account with these limits, and returns them for the shard to keep.
+    pub fn set_account(&self, account: &str, limits: Tiers, shard: ShardId) -> Arc<Tiers> {
+        let mut accounts = lock(&self.accounts);
+        let known = accounts.entry(account.to_owned()).or_default();
+        if *known.limits != limits {
+            known.limits = Arc::new(limits);
+        }
+        known.shards.insert(shard.index);
+        known.limits.clone()
+    }
+
+    /// Records that `shard` has dropped an account. With the last shard its promise ends.
+    pub fn forget_account(&self, account: &str, shard: ShardId) {
+        let mut accounts = lock(&self.accounts);
+        if let Some(known) = accounts.get_mut(account)
+            && known.shards.remove(&shard.index)
+            && known.shards.is_empty()
+        {
+            accounts.remove(account);
+        }
+        drop(accounts);
+        let mut counters = lock(&self.counters);
+        if counters.get(account).is_some_and(|found| found.strong_count() == 0) {
+            counters.remove(account);
+        }
+    }
+
+    /// The limits of an account; `None` if no shard serves it.
+    pub(super) fn limits(&self, account: &str) -> Option<Arc<Tiers>> {
+        lock(&self.accounts).get(account).map(|known| known.limits.clone())
+    }
+}

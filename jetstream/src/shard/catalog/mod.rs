@@ -1,0 +1,333 @@
+//! Control: the state and decisions that all shards of one server share.
+//!
+//! Control has the accounts and their limits (`accounts`), and the configuration of every stream ([`Assignments`]). Its
+//! `planner` checks a request to create, update or restore a stream against all of these, and records the assignment
+//! before it unlocks. So of two requests that exclude each other, exactly one succeeds.
+//!
+//! Control has no thread: it runs on that of the stream's shard, which then applies the assignment at once.
+//!
+//! Publishes, acknowledgements, pulls, direct gets and requests about consumers never take this lock.
+//!
+//! Invariants: a stream is assigned from before its files are created until its subscriptions have ended; no thread
+//! waits for the disk while it holds the assignments, and the only lock that it takes then is that of the accounts.
+
+mod accounts;
+mod planner;
+pub(crate) mod validate;
+
+pub(super) use planner::{Existing, Scope, check_replicas};
+
+use super::accounts::usage::{Bytes, ServerUsage};
+use crate::api::error::{ApiError, ErrorKind};
+use crate::config::{StorageType, StreamConfig};
+use crate::overlaps::have_collision;
+use crate::stream::context::{BatchCount, Overhead};
+use crate::util::work_counter;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use sublist::gsl::GenericSublist;
+
+/// The maximum number of subjects of other streams that an overlap check visits one by one before it compares all at once.
+const MAX_EXAMINED: usize = 200_000;
+
+/// The state that all shards of a server share.
+pub(super) struct Catalog {
+    pub usage: Arc<ServerUsage>,
+    pub batch_count: Arc<BatchCount>,
+    /// The longest duplicate window of a stream in nanoseconds; 0 for any.
+    max_duplicate_window: i64,
+    accounts: Mutex<BTreeMap<String, accounts::KnownAccount>>,
+    assignments: Mutex<Assignments>,
+    /// An entry lives as long as some shard has the account.
+    counters: Mutex<BTreeMap<String, Weak<AccountCounters>>>,
+    directories: Mutex<()>,
+    /// Accounts whose stored streams are being opened, each with the shard that they are for.
+    opening: Mutex<BTreeSet<(String, usize)>>,
+    /// How often [`Catalog::assignments`] was called.
+    #[cfg(test)]
+    pub times_locked: AtomicUsize,
+}
+
+/// One account's counters, shared by all shards.
+#[derive(Debug, Default)]
+pub(crate) struct AccountCounters {
+    /// API responses.
+    pub api_total: AtomicU64,
+    /// API responses that were errors.
+    pub api_errors: AtomicU64,
+    /// Snapshots in progress.
+    pub snapshots: AtomicUsize,
+    /// Bytes of removed messages that these snapshots keep.
+    pub kept_bytes: AtomicI64,
+    /// Message ids and open atomic batches.
+    pub overhead: Arc<Overhead>,
+    /// An entry lives as long as some shard has the tier.
+    tiers: Mutex<BTreeMap<String, Weak<Bytes>>>,
+}
+
+/// The streams of all shards, by account.
+pub(super) struct Assignments {
+    usage: Arc<ServerUsage>,
+    accounts: BTreeMap<String, AccountStreams>,
+}
+
+#[derive(Default)]
+struct AccountStreams {
+    by_name: BTreeMap<String, Assignment>,
+    /// The subjects that streams are subscribed to, with the keys of the streams. Shards add and remove them a
+    /// bounded part at a time, so a stream that is gone may still have some here.
+    subjects: GenericSublist<u64>,
+    /// The keys of the streams that run.
+    running: BTreeSet<u64>,
+    /// Streams whose configurations have subjects that `subjects` may lack.
+    unindexed: BTreeSet<String>,
+}
+
+struct Assignment {
+    config: StreamConfig,
+    /// Its key in the subject index, once it runs.
+    key: Option<u64>,
+    /// The stream is offline, and reserves no bytes on the server.
+    is_offline: bool,
+}
+
+/// Every change under these locks is complete before anything can panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The shared value of that name, or a new one if it has no holder.
+fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() -> T) -> Arc<T> {
+    let mut all = lock(all);
+    all.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let made = Arc::new(new());
+        all.insert(name.to_owned(), Arc::downgrade(&made));
+        made
+    })
+}
+
+impl Catalog {
+    pub fn new(usage: Arc<ServerUsage>, max_duplicate_window: i64) -> Catalog {
+        Catalog {
+            assignments: Mutex::new(Assignments {
+                usage: usage.clone(),
+                accounts: BTreeMap::new(),
+            }),
+            usage,
+            max_duplicate_window,
+            accounts: Mutex::default(),
+            batch_count: Arc::default(),
+            counters: Mutex::default(),
+            directories: Mutex::default(),
+            opening: Mutex::default(),
+            #[cfg(test)]
+            times_locked: AtomicUsize::new(0),
+        }
+    }
+
+    /// Locks the assignments.
+    pub fn assignments(&self) -> MutexGuard<'_, Assignments> {
+        #[cfg(test)]
+        self.times_locked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        lock(&self.assignments)
+    }
+
+    /// Whether a stream is assigned; for checks of invariants.
+    pub fn is_assigned(&self, account: &str, name: &str) -> bool {
+        lock(&self.assignments).config(account, name).is_some()
+    }
+
+    /// The counters of an account.
+    pub fn counters(&self, account: &str) -> Arc<AccountCounters> {
+        shared(&self.counters, account, AccountCounters::default)
+    }
+
+    /// Runs `remove`, which removes the directories of an account, unless the account has a stream in files.
+    ///
+    /// A stream that is assigned meanwhile creates its files afterwards ([`Catalog::await_directory_removal`]).
+    pub fn remove_unused_directories<T>(
+        &self,
+        account: &str,
+        remove: impl FnOnce() -> T,
+    ) -> Option<T> {
+        // In this order: an opening ends after its streams are assigned.
+        let is_used = || {
+            self.is_opening(account)
+                || self
+                    .assignments()
+                    .configs(account)
+                    .any(|found| found.storage == StorageType::File)
+        };
+        // Most calls end here, without waiting for another account's removal.
+        if is_used() {
+            return None;
+        }
+        let _removing = lock(&self.directories);
+        (!is_used()).then(remove)
+    }
+
+    /// Records that an account's streams are being opened for a shard. False if they are already.
+    pub fn begin_opening(&self, account: &str, shard: usize) -> bool {
+        lock(&self.opening).insert((account.to_owned(), shard))
+    }
+
+    /// The streams that were opened for a shard are assigned, or closed again.
+    pub fn end_opening(&self, account: &str, shard: usize) {
+        lock(&self.opening).remove(&(account.to_owned(), shard));
+    }
+
+    /// Whether an account's streams are being opened for any shard.
+    pub fn is_opening(&self, account: &str) -> bool {
+        lock(&self.opening).iter().any(|(name, _)| name == account)
+    }
+
+    /// Waits for a removal of directories that another shard began before the caller's stream was assigned.
+    pub fn await_directory_removal(&self) {
+        drop(lock(&self.directories));
+    }
+}
+
+impl AccountCounters {
+    /// The bytes that `shards` shards hold in a tier.
+    pub fn tier(&self, name: &str, shards: usize) -> Arc<Bytes> {
+        shared(&self.tiers, name, || Bytes::for_shards(shards))
+    }
+}
+
+impl Assignment {
+    /// Adds the stream's reservation to the server's total, or with a negative `sign` subtracts it.
+    fn reserve(&self, usage: &ServerUsage, sign: i64) {
+        if self.config.max_bytes > 0 && !self.is_offline {
+            usage.reserved.add(self.config.storage, self.config.max_bytes.saturating_mul(sign));
+        }
+    }
+}
+
+impl Assignments {
+    /// The configuration of a stream.
+    pub(super) fn config(&self, account: &str, name: &str) -> Option<&StreamConfig> {
+        Some(&self.accounts.get(account)?.by_name.get(name)?.config)
+    }
+
+    /// The configurations of an account's streams, offline ones included.
+    pub(super) fn configs<'a>(
+        &'a self,
+        account: &str,
+    ) -> impl Iterator<Item = &'a StreamConfig> + use<'a> {
+        let streams = self.accounts.get(account).into_iter();
+        streams.flat_map(|streams| streams.by_name.values()).map(|found| &found.config)
+    }
+
+    /// Records a new stream or a new configuration, and reserves its bytes.
+    pub(super) fn assign(&mut self, account: &str, config: &StreamConfig) {
+        self.insert(account, config, false);
+    }
+
+    /// Records an offline stream.
+    pub(super) fn assign_offline(&mut self, account: &str, config: &StreamConfig) {
+        self.insert(account, config, true);
+    }
+
+    fn insert(&mut self, account: &str, config: &StreamConfig, is_offline: bool) {
+        let streams = self.accounts.entry(account.to_owned()).or_default();
+        let before = streams.by_name.get(&config.name);
+        if before.is_none_or(|before| before.config.subjects != config.subjects) {
+            streams.unindexed.insert(config.name.clone());
+        }
+        let key = before.and_then(|before| before.key);
+        let assignment = Assignment { config: config.clone(), key, is_offline };
+        // In this order the reservation never looks smaller than it is.
+        assignment.reserve(&self.usage, 1);
+        if let Some(before) = streams.by_name.insert(config.name.clone(), assignment) {
+            before.reserve(&self.usage, -1);
+        }
+    }
+
+    /// Records that a shard runs the stream and indexes its subjects under `key`.
+    pub(super) fn start(&mut self, account: &str, config: &StreamConfig, key: u64) {
+        self.assign(account, config);
+        let Some(streams) = self.accounts.get_mut(account) else { return };
+        if let Some(assignment) = streams.by_name.get_mut(&config.name) {
+            assignment.key = Some(key);
+            streams.running.insert(key);
+        }
+    }
+
+    /// Frees the name, subjects and reservation of a stream.
+    pub(super) fn unassign(&mut self, account: &str, name: &str) {
+        let Some(streams) = self.accounts.get_mut(account) else { return };
+        let Some(assignment) = streams.by_name.remove(name) else { return };
+        assignment.reserve(&self.usage, -1);
+        streams.unindexed.remove(name);
+        if let Some(key) = assignment.key {
+            streams.running.remove(&key);
+        }
+        if streams.by_name.is_empty() && streams.subjects.count() == 0 {
+            self.accounts.remove(account);
+        }
+    }
+
+    /// Indexes a subject that a stream has subscribed to.
+    pub(super) fn index_subject(&mut self, account: &str, key: u64, subject: &str) {
+        if let Some(streams) = self.accounts.get_mut(account) {
+            // Streams subscribe only to subjects that the index accepts.
+            let _ = streams.subjects.insert(subject.as_bytes(), key);
+        }
+    }
+
+    /// Removes subjects from the index that a stream has unsubscribed from.
+    pub(super) fn forget_subjects(&mut self, account: &str, key: u64, subjects: &[String]) {
+        let Some(streams) = self.accounts.get_mut(account) else { return };
+        for subject in subjects {
+            // A subject that was not indexed needs no removal.
+            let _ = streams.subjects.remove(subject.as_bytes(), &key);
+        }
+        if streams.by_name.is_empty() && streams.subjects.count() == 0 {
+            self.accounts.remove(account);
+        }
+    }
+
+    /// Records that the index has all of a stream's `subjects`.
+    pub(super) fn mark_indexed(&mut self, account: &str, name: &str, subjects: &[String]) {
+        if let Some(streams) = self.accounts.get_mut(account)
+            && streams.by_name.get(name).is_some_and(|found| *found.config.subjects == *subjects)
+        {
+            streams.unindexed.remove(name);
+        }
+    }
+
+    /// Checks that the subjects overlap with no other stream of the account.
+    fn check_overlap(&self, account: &str, config: &StreamConfig) -> Result<(), ApiError> {
+        let Some(streams) = self.accounts.get(account) else { return Ok(()) };
+        let own = streams.by_name.get(&config.name).and_then(|found| found.key);
+        let is_ignored = |key: &u64| own == Some(*key) || !streams.running.contains(key);
+        let mut left = MAX_EXAMINED;
+        let is_free = |subject: &String| {
+            streams.subjects.overlapping_within(subject.as_bytes(), &mut left, is_ignored)
+        };
+        let found = config.subjects.iter().map(is_free).find(|free| *free != Some(true));
+        work_counter::count(MAX_EXAMINED - left);
+        match found {
+            Some(Some(_)) => Err(ErrorKind::StreamSubjectOverlap.into()),
+            // Too many to visit one by one: compare all at once.
+            Some(None) => check_overlap_with(config, self.configs(account)),
+            None => {
+                let unindexed = streams.unindexed.iter();
+                check_overlap_with(config, unindexed.filter_map(|name| self.config(account, name)))
+            }
+        }
+    }
+}
+
+/// Checks that the subjects of `config` overlap with no stream of another name in `streams`.
+fn check_overlap_with<'a>(
+    config: &'a StreamConfig,
+    streams: impl Iterator<Item = &'a StreamConfig>,
+) -> Result<(), ApiError> {
+    let others = streams.filter(|other| other.name != config.name);
+    let others = others.flat_map(|other| other.subjects.iter().map(String::as_bytes));
+    let overlaps = have_collision(config.subjects.iter().map(String::as_bytes), others)
+        .map_err(|error| ErrorKind::StreamInvalidConfig.with(error))?;
+    if overlaps { Err(ErrorKind::StreamSubjectOverlap.into()) } else { Ok(()) }
+}

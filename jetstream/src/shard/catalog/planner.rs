@@ -1,0 +1,352 @@
+//! Turning requests to create, update or restore a stream into assignments.
+//!
+//! The rules are the same on a single server and in a cluster. A single server records the assignment before it
+//! unlocks; a cluster proposes it to the meta group.
+
+use super::{Assignments, Catalog, check_overlap_with};
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
+use crate::api::responses::AccountLimits;
+use crate::config::{ConsumerConfig, StreamConfig};
+use crate::shard::accounts::usage;
+use crate::shard::accounts::usage::{Tiers, UNTIERED};
+use crate::shard::catalog::validate::{CatalogView, Planned};
+use crate::stream::config::{
+    ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, validate,
+};
+use std::sync::Arc;
+use sublist::subject::is_valid_subject;
+
+/// Where existing streams are looked up.
+#[derive(Clone, Copy)]
+pub(in crate::shard) enum Scope<'a> {
+    /// On the shards of this standalone server.
+    Server(&'a Assignments),
+    /// On any server.
+    Cluster(&'a dyn CatalogView),
+}
+
+/// What there is under the name that a request is about.
+pub(in crate::shard) enum Existing<'a> {
+    Nothing,
+    Running(&'a StreamConfig),
+    /// It is offline, or a restored stream is being moved into place.
+    Unavailable,
+}
+
+/// Plans the streams of one account. It sees no shard.
+pub(in crate::shard) struct Planner<'a> {
+    catalog: &'a Catalog,
+    account: &'a str,
+    /// `None` if the server does not have the account.
+    limits: Option<Arc<Tiers>>,
+}
+
+/// The streams of one account as configurations refer to them.
+struct Visible<'a> {
+    scope: Scope<'a>,
+    account: &'a str,
+}
+
+impl<'a> Visible<'a> {
+    fn all(&self) -> Box<dyn Iterator<Item = &'a StreamConfig> + 'a> {
+        match self.scope {
+            Scope::Server(assignments) => Box::new(assignments.configs(self.account)),
+            Scope::Cluster(catalogue) => catalogue.streams(self.account),
+        }
+    }
+
+    fn check_overlap(&self, config: &StreamConfig) -> Result<(), ApiError> {
+        match self.scope {
+            Scope::Server(assignments) => assignments.check_overlap(self.account, config),
+            Scope::Cluster(_) => check_overlap_with(config, self.all()),
+        }
+    }
+}
+
+impl StreamLookup for Visible<'_> {
+    fn config(&self, name: &str) -> Option<&StreamConfig> {
+        match self.scope {
+            Scope::Server(assignments) => assignments.config(self.account, name),
+            Scope::Cluster(catalogue) => catalogue.stream(self.account, name),
+        }
+    }
+}
+
+impl Catalog {
+    /// The planner for an account.
+    pub fn planner<'a>(&'a self, account: &'a str) -> Planner<'a> {
+        Planner { catalog: self, account, limits: self.limits(account) }
+    }
+}
+
+impl Planner<'_> {
+    /// Plans a create request on a single server, and records the assignment of a new stream.
+    pub fn assign_new(
+        &self,
+        existing: Existing<'_>,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<Planned, ApiError> {
+        let mut assignments = self.catalog.assignments();
+        let planned = self.create(Scope::Server(&assignments), existing, requested, pedantic)?;
+        if let Planned::New(config) = &planned {
+            assignments.assign(self.account, config);
+        }
+        Ok(planned)
+    }
+
+    /// Plans an update of a running stream on a single server, and records the assignment. The store may take long to
+    /// follow, and no other stream must take the subjects or bytes meanwhile.
+    pub fn assign_update<'c>(
+        &self,
+        old: &StreamConfig,
+        consumers: impl Iterator<Item = (&'c str, &'c ConsumerConfig)>,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<StreamConfig, ApiError> {
+        let mut assignments = self.catalog.assignments();
+        let planned = self.update(Scope::Server(&assignments), old, consumers, requested, pedantic);
+        // A request that had to wait for the store, and fails now, gives back what it took the first time.
+        assignments.assign(self.account, planned.as_ref().unwrap_or(old));
+        planned
+    }
+
+    /// Plans a create request: returns the configuration of a new stream, or that of an identical existing one. The
+    /// checks come in the reference's order.
+    pub fn create(
+        &self,
+        scope: Scope<'_>,
+        existing: Existing<'_>,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<Planned, ApiError> {
+        let invalid = |text: &str| Err(ErrorKind::StreamInvalidConfig.with(text));
+        if requested.sealed {
+            return invalid("stream configuration for create can not be sealed");
+        }
+        if requested.mirror_direct && requested.mirror.is_none() {
+            return invalid("stream has no mirror but does have mirror direct");
+        }
+        // Check before cloning, because long lists are slow to copy.
+        self.with_context(scope, requested, pedantic, |context| {
+            check_lengths(requested, context.subjects)
+        })?;
+        let mut requested = with_level(requested);
+        // Check the limits before the configuration, as far as possible.
+        if !matches!(existing, Existing::Running(_)) {
+            let replicas = requested.num_replicas;
+            requested.num_replicas = replicas.max(1);
+            self.check_limits(scope, &requested, requested.max_bytes.max(0), true)?;
+            requested.num_replicas = replicas;
+        }
+        let mut config = self.validate(scope, &requested, pedantic)?;
+        if matches!(scope, Scope::Server(_)) {
+            check_replicas(&config)?;
+        }
+        match existing {
+            Existing::Nothing => {}
+            Existing::Unavailable => return Err(ErrorKind::StreamNameExist.into()),
+            Existing::Running(stored) => {
+                level::copy_required(&stored.metadata, &mut config.metadata);
+                let same = (*stored == config).then_some(Planned::There(config));
+                return same.ok_or_else(|| ErrorKind::StreamNameExist.into());
+            }
+        }
+        // Check again: the defaults may have added or removed a limit.
+        self.check_limits(scope, &config, config.max_bytes.max(0), true)?;
+        self.check_subjects(scope, &config)?;
+        Ok(Planned::New(config))
+    }
+
+    /// Plans an update of the stream with the configuration `old`, and returns the new configuration.
+    pub fn update<'c>(
+        &self,
+        scope: Scope<'_>,
+        old: &StreamConfig,
+        consumers: impl Iterator<Item = (&'c str, &'c ConsumerConfig)>,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<StreamConfig, ApiError> {
+        let requested = with_level(requested);
+        let config = self.with_context(scope, &requested, pedantic, |context| {
+            check_update(old, &requested, context)
+        })?;
+        if config.num_replicas != old.num_replicas && matches!(scope, Scope::Server(_)) {
+            // A stream taken over from a cluster keeps its replica count until an update changes it.
+            check_replicas(&config)?;
+        }
+        // A request that is handled a second time has reserved its bytes the first time.
+        let streams = Visible { scope, account: self.account };
+        let reserved = streams.config(&old.name).unwrap_or(old).max_bytes;
+        let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
+        // With another number of replicas, a stream is new in its tier.
+        let is_new = config.num_replicas > old.num_replicas
+            || (self.is_tiered() && config.num_replicas < old.num_replicas);
+        self.check_limits(scope, &config, added, is_new)?;
+        let limits =
+            consumers.map(|(name, own)| (name, own.inactive_threshold, own.max_ack_pending));
+        check_consumer_limits(old, &config, limits)?;
+        streams.check_overlap(&config)?;
+        Ok(config)
+    }
+
+    /// Checks the configuration of an update that finds no stream; its errors come first.
+    pub fn validate_update(
+        &self,
+        scope: Scope<'_>,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<(), ApiError> {
+        self.validate(scope, &with_level(requested), pedantic).map(drop)
+    }
+
+    /// Checks the configuration of an archive against the rules and limits. Returns it with its defaults.
+    pub fn restore(
+        &self,
+        assignments: &Assignments,
+        requested: &StreamConfig,
+    ) -> Result<StreamConfig, ApiError> {
+        let scope = Scope::Server(assignments);
+        let config = self.validate(scope, requested, false)?;
+        self.check_limits(scope, &config, config.max_bytes.max(0), true)?;
+        Ok(config)
+    }
+
+    /// Checks a configuration by itself and against the streams that it names. Returns it with its defaults.
+    pub fn validate(
+        &self,
+        scope: Scope<'_>,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<StreamConfig, ApiError> {
+        self.with_context(scope, requested, pedantic, |context| validate(requested, context))
+    }
+
+    /// The last checks of a new stream: the filters of its origins are subjects, and its own overlap with no other's.
+    pub fn check_subjects(&self, scope: Scope<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+        let mirror = config.mirror.iter().map(|origin| (origin, "the mirror"));
+        let sources = config.sources.iter().map(|origin| (origin, "the source:"));
+        for (origin, whose) in mirror.chain(sources) {
+            let filter = &origin.filter_subject;
+            if !filter.is_empty() && !is_valid_subject(filter.as_bytes()) {
+                let text = format!("subject filter '{filter}' for {whose} invalid subject");
+                return Err(ErrorKind::StreamCreate.with(text));
+            }
+        }
+        Visible { scope, account: self.account }.check_overlap(config)
+    }
+
+    /// The bytes that an archive for a stream of this configuration may unpack to, beyond the stream's reservation.
+    pub fn room_for_archive(&self, config: &StreamConfig) -> u64 {
+        let (storage, usage) = (config.storage, &self.catalog.usage);
+        let mut room = usage.max(storage).saturating_sub(usage.reserved.get(storage));
+        let limit = self.tier(config).map(|limits| usage::storage_limit(limits, storage));
+        if let Some(limit @ 0..) = limit {
+            let assignments = self.catalog.assignments();
+            let reserved = self.reserved_by_others(Scope::Server(&assignments), config);
+            room = room.min(limit.saturating_sub(reserved));
+        }
+        u64::try_from(room.saturating_sub(config.max_bytes.max(0))).unwrap_or(0)
+    }
+
+    /// Calls `f` with the context that a configuration is validated against.
+    fn with_context<T>(
+        &self,
+        scope: Scope<'_>,
+        requested: &StreamConfig,
+        pedantic: bool,
+        f: impl FnOnce(&ConfigContext<'_>) -> T,
+    ) -> T {
+        let (streams, limits) = (Visible { scope, account: self.account }, self.tier(requested));
+        f(&ConfigContext {
+            pedantic,
+            max_duplicate_window: self.catalog.max_duplicate_window,
+            max_bytes_required: limits.is_some_and(|l| l.max_bytes_required),
+            memory_max_stream_bytes: limits.map_or(0, |l| l.memory_max_stream_bytes),
+            file_max_stream_bytes: limits.map_or(0, |l| l.storage_max_stream_bytes),
+            subjects: streams.config(&requested.name).map_or(0, |config| config.subjects.len()),
+            streams: &streams,
+        })
+    }
+
+    fn is_tiered(&self) -> bool {
+        self.limits.as_ref().is_some_and(|limits| !limits.contains_key(UNTIERED))
+    }
+
+    /// The limits that apply to a stream.
+    fn tier(&self, config: &StreamConfig) -> Option<&AccountLimits> {
+        let limits = self.limits.as_ref()?;
+        limits.get(UNTIERED).or_else(|| limits.get(&usage::tier_name(config.num_replicas)))
+    }
+
+    /// The account's streams in the tier of `config`, except that of its name.
+    fn others_in_tier<'s>(
+        &'s self,
+        scope: Scope<'s>,
+        config: &'s StreamConfig,
+    ) -> impl Iterator<Item = &'s StreamConfig> {
+        let (is_tiered, replicas) = (self.is_tiered(), config.num_replicas.max(1));
+        Visible { scope, account: self.account }.all().filter(move |other| {
+            other.name != config.name && (!is_tiered || other.num_replicas.max(1) == replicas)
+        })
+    }
+
+    /// The bytes that the account's other streams reserve in the same storage and tier.
+    fn reserved_by_others(&self, scope: Scope<'_>, config: &StreamConfig) -> i64 {
+        self.others_in_tier(scope, config)
+            .filter(|other| other.storage == config.storage && other.max_bytes > 0)
+            .map(|other| usage::account_reservation(other, self.is_tiered()))
+            .fold(0, i64::saturating_add)
+    }
+
+    /// Checks a stream's needs against the account's and the server's limits. `added` is the number of bytes that it
+    /// newly reserves on the server. In a cluster, placement checks the servers' capacity instead.
+    fn check_limits(
+        &self,
+        scope: Scope<'_>,
+        config: &StreamConfig,
+        added: i64,
+        is_new: bool,
+    ) -> Result<(), ApiError> {
+        if self.limits.is_none() {
+            return Err(ErrorKind::NotEnabledForAccount.into());
+        }
+        let limits = self.tier(config).ok_or(ErrorKind::NoLimits)?;
+        if is_new && limits.max_streams > 0 {
+            let streams = self.others_in_tier(scope, config).count();
+            if i64::try_from(streams).unwrap_or(i64::MAX) >= limits.max_streams {
+                return Err(ErrorKind::MaximumStreamsLimit.into());
+            }
+        }
+        if limits.max_consumers > 0 && config.max_consumers > limits.max_consumers {
+            return Err(ErrorKind::MaximumConsumersLimit.into());
+        }
+        let (storage, server) = (config.storage, &self.catalog.usage);
+        let limit = usage::storage_limit(limits, storage);
+        let exceeds_account = limit >= 0
+            && usage::account_reservation(config, self.is_tiered())
+                > limit - self.reserved_by_others(scope, config);
+        let exceeds_server = matches!(scope, Scope::Server(_))
+            && server.reserved.get(storage).saturating_add(added) > server.max(storage);
+        if exceeds_account || exceeds_server {
+            return Err(usage::exceeded(storage));
+        }
+        Ok(())
+    }
+}
+
+/// A copy of a configuration that names the API level it needs.
+fn with_level(requested: &StreamConfig) -> StreamConfig {
+    let mut config = requested.clone();
+    level::set_required(&mut config.metadata, level::required_by_stream(requested));
+    config
+}
+
+/// A single server has no replicas.
+pub(in crate::shard) fn check_replicas(config: &StreamConfig) -> Result<(), ApiError> {
+    if config.num_replicas > 1 {
+        return Err(ErrorKind::StreamReplicasNotSupported.into());
+    }
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! Validation of stream and consumer requests against an account's existing streams. The rules are the same on a single
+//! server and in a cluster.
+
+use super::{Existing, Scope};
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
+use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
+use crate::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
+use crate::consumer::config::{ConsumerLimits, admission, defaults, request, update, validate};
+use crate::shard::Shard;
+
+/// All streams and consumers of a cluster.
+pub trait CatalogView {
+    /// The stream of that name.
+    fn stream(&self, account: &str, name: &str) -> Option<&StreamConfig>;
+
+    /// All streams of an account.
+    fn streams<'a>(&'a self, account: &'a str) -> Box<dyn Iterator<Item = &'a StreamConfig> + 'a>;
+
+    /// The consumers of a stream, by name.
+    fn consumers<'a>(
+        &'a self,
+        account: &'a str,
+        stream: &'a str,
+    ) -> Box<dyn Iterator<Item = (&'a str, &'a ConsumerConfig)> + 'a>;
+}
+
+/// The outcome of planning a stream request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Planned {
+    /// The stream must be created with this configuration.
+    New(StreamConfig),
+    /// The stream already exists with this configuration.
+    There(StreamConfig),
+}
+
+/// The outcome of planning a consumer request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PlannedConsumer {
+    /// The consumer must be created or updated with this configuration.
+    Wanted(String, Box<ConsumerConfig>),
+    /// The consumer already exists as requested.
+    There(String),
+}
+
+/// Applies the defaults to a requested configuration, and validates it in isolation. `current` is the configuration of
+/// the existing consumer of that name; `name` is used if the consumer has none.
+///
+/// # Errors
+/// The first rule that it breaks.
+pub(crate) fn complete_consumer(
+    config: &mut ConsumerConfig,
+    current: Option<&ConsumerConfig>,
+    stream: &StreamConfig,
+    limits: &ConsumerLimits,
+    name: &str,
+    pedantic: bool,
+) -> Result<(), ApiError> {
+    request::prepare_sourcing(config, stream, name);
+    if let Some(current) = current {
+        request::keep_unchangeable(config, current);
+    }
+    let level = config.required_api_level();
+    level::set_required(&mut config.metadata, level);
+    defaults::apply(config, stream, limits, pedantic)?;
+    validate::check(config, stream, limits, false)
+}
+
+/// Whether an existing consumer already matches the request.
+///
+/// # Errors
+/// When it does not, and the request allows only creation.
+pub(crate) fn is_wanted_as_it_is(
+    config: &mut ConsumerConfig,
+    current: &ConsumerConfig,
+    action: ConsumerAction,
+) -> Result<bool, ApiError> {
+    if config.name.is_empty() {
+        config.name.clone_from(&current.name);
+    }
+    let same = update::is_same(&mut config.clone(), current);
+    if action == ConsumerAction::Create && !same {
+        return Err(ErrorKind::ConsumerAlreadyExists.into());
+    }
+    Ok(same)
+}
+
+impl Shard {
+    /// Plans a request to create a clustered stream.
+    ///
+    /// # Errors
+    /// The first check that fails, in the reference's order.
+    pub fn plan_stream(
+        &self,
+        catalogue: &dyn CatalogView,
+        account: &str,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<Planned, ApiError> {
+        let found = catalogue.stream(account, &requested.name);
+        let existing = found.map_or(Existing::Nothing, Existing::Running);
+        self.catalog.planner(account).create(
+            Scope::Cluster(catalogue),
+            existing,
+            requested,
+            pedantic,
+        )
+    }
+
+    /// Plans an update of a clustered stream, and returns the new configuration.
+    ///
+    /// # Errors
+    /// The first check that fails, in the reference's order.
+    pub fn plan_stream_update(
+        &self,
+        catalogue: &dyn CatalogView,
+        account: &str,
+        requested: &StreamConfig,
+        pedantic: bool,
+    ) -> Result<StreamConfig, ApiError> {
+        let (planner, scope) = (self.catalog.planner(account), Scope::Cluster(catalogue));
+        let Some(old) = catalogue.stream(account, &requested.name) else {
+            planner.validate_update(scope, requested, pedantic)?;
+            self.check_online(account, &requested.name)?;
+            return Err(ErrorKind::StreamNotFound.into());
+        };
+        planner.update(scope, old, catalogue.consumers(account, &old.name), requested, pedantic)
+    }
+
+    /// Plans a request for a consumer of a clustered stream.
+    ///
+    /// # Errors
+    /// The first check that fails, in the reference's order.
+    pub fn plan_consumer(
+        &mut self,
+        catalogue: &dyn CatalogView,
+        account: &str,
+        requested: CreateConsumerRequest,
+    ) -> Result<PlannedConsumer, ApiError> {
+        let CreateConsumerRequest { stream_name, mut config, action, pedantic } = requested;
+        let stream = catalogue.stream(account, &stream_name).ok_or(ErrorKind::StreamNotFound)?;
+        // A consumer counts in the tier of its own replicas; that of a mirror or source has the stream's.
+        let replicas = if config.sourcing { stream.num_replicas } else { config.replicas(stream) };
+        let usage = self.accounts.get(account).map(|state| &state.usage);
+        if usage.is_some_and(|usage| usage.tier(replicas).is_none()) {
+            return Err(ErrorKind::NoLimits.into());
+        }
+        let is_tiered = usage.is_some_and(|usage| usage.is_tiered());
+        let mut limits = self.consumer_limits(account, replicas);
+        let new_name = admission::generated_name(self.random.next());
+        let others: Vec<_> = catalogue.consumers(account, &stream_name).collect();
+        let others = others.iter().copied();
+        let given = config.given_name().to_owned();
+        let current = others.clone().find(|(name, _)| !given.is_empty() && *name == given);
+        let current = current.map(|(_, config)| config);
+        complete_consumer(&mut config, current, stream, &limits, &new_name, pedantic)?;
+        let tier_limit = usize::try_from(limits.account_max_consumers).ok();
+        let tier_limit = tier_limit.filter(|limit| is_tiered && *limit > 0);
+        let check_tier = || {
+            let counts = |(_, other): &(&str, &ConsumerConfig)| {
+                !other.is_internal() && other.replicas(stream) == replicas
+            };
+            if tier_limit.is_some_and(|limit| others.clone().filter(counts).count() >= limit) {
+                return Err(ApiError::from(ErrorKind::MaximumConsumersLimit));
+            }
+            Ok(())
+        };
+        if let Some(current) = current {
+            // An update gives a consumer from before API levels its level.
+            let gets_level = action != ConsumerAction::Create
+                && current.metadata.get(level::REQUIRED_LEVEL).is_none();
+            if is_wanted_as_it_is(&mut config, current, action)? && !gets_level {
+                return Ok(PlannedConsumer::There(given));
+            }
+            if !config.is_internal() && current.replicas(stream) != replicas {
+                check_tier()?;
+            }
+            if stream.retention == RetentionPolicy::WorkQueue {
+                admission::check_partition(&config, others)?;
+            }
+            // The caller checks whether the deliver subject has interest.
+            update::check(current, &config, false)?;
+            return Ok(PlannedConsumer::Wanted(given, Box::new(config)));
+        }
+        if action == ConsumerAction::Update {
+            return Err(ErrorKind::ConsumerDoesNotExist.into());
+        }
+        if tier_limit.is_some() {
+            check_tier()?;
+            admission::check_internal(&config, &limits, others.clone())?;
+            (limits.account_max_consumers, limits.server_max_consumers) = (0, 0);
+        }
+        admission::check_new(&config, stream, &limits, others)?;
+        let name = match config.given_name() {
+            "" => admission::generated_name(self.random.next()),
+            given => given.to_owned(),
+        };
+        if config.name.is_empty() {
+            config.name.clone_from(&name);
+        }
+        Ok(PlannedConsumer::Wanted(name, Box::new(config)))
+    }
+}

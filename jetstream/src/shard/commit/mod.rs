@@ -1,0 +1,4 @@
+//! Making changes durable, and the replies that wait for that.
+
+pub(crate) mod group_commit;
+pub(crate) mod pending_replies;

@@ -1,0 +1,184 @@
+//! What the engine needs from its driver: messages, subscriptions, logging.
+
+use crate::config::StreamConfig;
+use bytes::Bytes;
+
+/// The internal client that sends a message in an account: a stream, or the API.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+pub struct ClientId(pub u64);
+
+impl ClientId {
+    /// The API and the advisories of an account.
+    pub const API: ClientId = ClientId(0);
+}
+
+/// What a subscription is for. The driver passes it with each message to
+/// [`Shard::received`](super::Shard::received).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+pub enum Target {
+    /// Requests to the API. Every shard subscribes to them, and the driver hands each request to one shard.
+    Api,
+    /// Messages for a stream.
+    Publish(u64),
+    /// Requests for messages of a stream.
+    DirectGet(u64),
+    /// The same, with the subject of the message at the end of the request's.
+    DirectGetLast(u64),
+    /// Messages and answers for a stream's source: the stream's id and the source's number.
+    Source(u64, u64),
+    /// Acknowledgements for a consumer.
+    Ack(u64),
+    /// Acknowledgements for any consumer of a stream, which their subjects name.
+    StreamAck(u64),
+    /// Replies to a consumer's flow control.
+    FlowControl(u64),
+    /// Pull requests.
+    Next(u64),
+    /// Replies of the stream that stores a consumer's dead letters.
+    DeadLetter(u64),
+    /// Acknowledgements for the chunks of a snapshot.
+    SnapshotAck(u64),
+    /// Chunks of an archive to be restored.
+    Restore(u64),
+    /// Messages of a RAFT group.
+    Group(u64),
+    /// JetStream messages between the servers of a cluster.
+    Cluster,
+    /// Requests to the API that one shard of a clustered server passes to another.
+    Forwarded,
+}
+
+/// Where a push consumer delivers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Delivery<'a> {
+    /// The deliver subject, which is literal.
+    pub subject: &'a str,
+    /// The queue group to deliver to, if any.
+    pub queue: Option<&'a str>,
+}
+
+/// An outgoing message.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Outgoing<'a> {
+    /// The subject by which it is routed.
+    pub to: &'a [u8],
+    /// The subject receivers see.
+    pub subject: &'a [u8],
+    /// The reply subject, or empty.
+    pub reply: &'a [u8],
+    /// The header block, or empty.
+    pub header: &'a [u8],
+    /// The payload.
+    pub payload: &'a [u8],
+}
+
+impl<'a> Outgoing<'a> {
+    /// A payload for one subject.
+    pub fn plain(subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
+        Outgoing { to: subject, subject, payload, ..Outgoing::default() }
+    }
+}
+
+/// An incoming message. Its parts may be slices of a shared buffer.
+#[derive(Clone, Debug, Default)]
+pub struct Incoming {
+    /// The subject.
+    pub subject: Bytes,
+    /// The reply subject, or empty.
+    pub reply: Bytes,
+    /// The header block, or empty.
+    pub header: Bytes,
+    /// The payload.
+    pub payload: Bytes,
+}
+
+/// The severity of a log line.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Level {
+    /// Detail for debugging.
+    Debug,
+    /// Normal operation.
+    Info,
+    /// Needs an operator's attention.
+    Warn,
+    /// Needs repair.
+    Error,
+}
+
+/// The driver, as the engine sees it. Nothing here may call the engine back.
+pub trait Host {
+    /// Sends a message in an account. Returns whether it had a receiver.
+    fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool;
+
+    /// Like [`Host::send`] for a large payload without a header, which the server need not copy. `payload_crlf` must
+    /// end in CR LF, which is not part of the message.
+    fn send_shared(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &[u8],
+        reply: &[u8],
+        payload_crlf: &Bytes,
+    ) -> bool {
+        payload_crlf.strip_suffix(b"\r\n").is_some_and(|payload| {
+            self.send(account, from, Outgoing { reply, ..Outgoing::plain(subject, payload) })
+        })
+    }
+
+    /// Sends a message in the system account, if there is one.
+    fn send_system(&mut self, subject: &str, payload: &[u8]);
+
+    /// Whether the subject has interest in the account.
+    fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
+
+    /// Subscribes in an account. The same target may have several subjects.
+    fn subscribe(
+        &mut self,
+        account: &str,
+        from: ClientId,
+        subject: &str,
+        queue: Option<&str>,
+        target: Target,
+    );
+
+    /// Ends a subscription.
+    fn unsubscribe(&mut self, account: &str, subject: &str, target: Target);
+
+    /// Ends all subscriptions for a target.
+    fn unsubscribe_all(&mut self, target: Target);
+
+    /// Watches the interest in the deliver subject of a consumer or a snapshot, replacing any earlier watch for `id`;
+    /// `None` ends the watch. Returns whether there is interest now. Changes go to
+    /// [`Shard::interest_changed`](super::Shard::interest_changed).
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool;
+
+    /// Requests the claims of an account that is not loaded. Returns whether they may arrive.
+    fn load_account(&mut self, _account: &str) -> bool {
+        false
+    }
+
+    /// The clusters that this server has a gateway connection to, the one with the shortest round trip first.
+    fn nearest_clusters(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Reports a stream's new configuration, or its removal, so that the driver holds local publishers to its
+    /// [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
+    fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
+
+    /// Adds what a stream has replicated through the system account to the statistics of the stream's account.
+    fn count_replicated(&mut self, _account: &str, _messages: usize, _bytes: usize) {}
+
+    /// Whether the shard has worked for long enough in this turn. A driver without a clock never says so.
+    fn is_turn_over(&self) -> bool {
+        false
+    }
+
+    /// Logs a warning that any message can cause, unless the same one was logged lately.
+    fn warn_rate_limited(&mut self, text: &str) {
+        self.log(Level::Warn, text);
+    }
+
+    /// Writes a line to the log.
+    fn log(&mut self, level: Level, text: &str);
+}

@@ -1,0 +1,740 @@
+//! JetStream of one server: accounts with their streams and consumers, and the API.
+//!
+//! A [`Shard`] is one shard of the server: it owns the streams whose names hash to it, with their consumers
+//! ([`Shard::shards`]). State that spans streams is in `catalog`, which all shards share. A shard does I/O only
+//! through its disk and its [`Host`]. Its driver
+//! 1. adds the accounts ([`Shard::add_account`]), which recovers their stored streams, and reports changes of their
+//!    limits ([`Shard::set_account`]);
+//! 2. dispatches the messages that arrive on the shard's subscriptions ([`Shard::received`]) and changes of the
+//!    interest that it watches ([`Shard::interest_changed`]);
+//! 3. calls [`Shard::start_commit`] after handing in all pending input, runs every job from [`Shard::next_job`]
+//!    on any thread, and passes it to [`Shard::finish`]: stored messages become durable with one sync per stream,
+//!    and are then acknowledged and delivered. Or it calls [`Shard::commit`], which does all this synchronously;
+//! 4. calls [`Shard::tick`] once [`Shard::next_deadline`] has passed, and
+//!    [`Shard::work`] as long as [`Shard::has_work`];
+//! 5. with several shards, hands each request to the shard that [`shard_of_request`] names, gives all shards the
+//!    same accounts in the same order ([`Shard::admit_account`]), and delivers their messages to each other
+//!    ([`Shard::take_shard_messages`]).
+//!
+//! A shard never reuses the id of a stream or consumer, so a message for a deleted one finds nothing.
+
+pub mod accounts;
+mod advisory;
+mod api;
+mod assets;
+mod backup;
+mod catalog;
+mod clock;
+mod commit;
+mod effects;
+mod entry;
+mod exchange;
+mod host;
+mod invariants;
+mod monitor;
+mod recovery;
+mod replica;
+mod scheduler;
+mod settings;
+mod timers;
+mod tracing;
+
+#[cfg(test)]
+mod tests;
+
+pub use crate::util::parallel::ParallelFor;
+pub use accounts::account::AccountSpec;
+pub use accounts::usage::Tiers;
+pub use api::dispatch::{CompletedRequest, NoRequester, Requester};
+pub use api::info::StreamView;
+pub use assets::assignments::{Announcement, ReplyTo};
+pub use assets::delete::Closing;
+pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
+pub use commit::group_commit::Job;
+pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
+pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
+pub use monitor::{
+    AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StoredStreams,
+    StreamDetail, Totals, Unhealthy,
+};
+pub use recovery::open::{AccountOpener, OpenedAccount};
+pub use settings::{Commit, Keys, Settings};
+pub use tracing::Trace;
+
+use crate::api::responses::ClusterInfo;
+use crate::config::StreamMeta;
+use crate::consumer::store::files::ConsumerDirectory;
+use crate::consumer::subjects::reset_consumer;
+use crate::consumer::{Consumer, FilterIndex};
+use crate::disk::{DiskJob, SharedDisk};
+use crate::store::RandomSource;
+use crate::store::error::StoreError;
+use crate::store::lease::StoreLease;
+use crate::stream::{DirectGet, Stream, SubscriptionId};
+use crate::util::time::Timestamp;
+use accounts::account::Account;
+use accounts::usage::ServerUsage;
+use ahash::RandomState;
+use api::dispatch::Delayed;
+use api::overload::{Burst, Requests};
+use assets::create::Creation;
+use assets::update::SubjectChanges;
+use backup::restore::Restoring;
+use backup::snapshot::Snapshot;
+use catalog::Catalog;
+use commit::pending_replies::{PendingReply, Removal};
+use effects::ConsumerEvent;
+use entry::StreamEntries;
+use exchange::Exchange;
+use recovery::files::{Files, Opened};
+use replica::consumer::Unsent;
+pub use replica::consumer::{DecodedState, TaskEvent};
+use replica::stream::ClusterOutbox;
+use scheduler::job::{LongWork, Maintenance, StoreQueue, Tasks, Waiting};
+use scheduler::run_queue::NextStep;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use thin_vec::ThinVec;
+use timers::Schedule;
+
+/// Creates cryptographically secure random sources.
+pub type Secrets = Arc<dyn Fn() -> Box<dyn RandomSource + Send> + Send + Sync>;
+
+/// A map by id. Its order is random, and must not affect any output.
+type ById<T> = HashMap<u64, T, RandomState>;
+
+/// A stream with its store and its consumers, and the engine's state for them.
+pub(crate) struct StreamEntry {
+    account: String,
+    name: String,
+    stream: Stream,
+    /// Its consumers by id. Boxed: a consumer is large, and a growing map has room for twice as many as there are.
+    consumers: ById<Box<ConsumerEntry>>,
+    /// Their ids by name.
+    consumer_ids: BTreeMap<String, u64>,
+    /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack subjects.
+    takes_acks: bool,
+    /// The directory of its consumers' files, once the first consumer is created.
+    consumer_directory: Option<Arc<ConsumerDirectory>>,
+    /// Its consumers that serve mirrors and sources.
+    direct_consumers: BTreeSet<u64>,
+    /// Its consumers by filter, to find those that get a message.
+    filters: FilterIndex<u64>,
+    /// The consumer that last still needed a message which another one had acknowledged. It is checked first next time,
+    /// because consumers mostly follow each other.
+    last_needed_by: u64,
+    /// Consumers that may hold deliveries their filters do not match any more.
+    refiltered: BTreeSet<u64>,
+    /// The subjects it is subscribed to.
+    subjects: Arc<[String]>,
+    /// Something was stored that is not committed yet.
+    dirty: bool,
+    /// The current burst of messages.
+    burst: Burst,
+    /// Its store's maintenance is due, may take long, and has not started.
+    awaits_maintenance: bool,
+    /// Its maintenance was passed over because a task had the store.
+    is_maintenance_overdue: bool,
+    /// A sync that answers wait for is under way.
+    syncing: bool,
+    /// A sync job is queued or running, whether or not answers wait for it.
+    has_sync_job: bool,
+    /// The stream's creation is not durable yet.
+    is_new: bool,
+    /// Replies of the API that wait for a sync.
+    responses: ThinVec<PendingReply>,
+    /// The number of publish answers that wait for a sync.
+    held: usize,
+    /// Consumers and other work that wait for the stream: the next message is not durable yet, or a task has the store.
+    waiting: Vec<u64>,
+    /// Its subscriptions for mirror and sources, by number.
+    sources: BTreeMap<u64, SubscriptionId>,
+    /// Its subscriptions for direct gets, with their targets.
+    direct: Vec<(String, Target)>,
+    /// Input that arrived while its store was lent; kept until the stream has caught up.
+    store_queue: Option<Box<StoreQueue>>,
+    /// Subscriptions that are still to be made or ended.
+    subject_changes: Option<Box<SubjectChanges>>,
+    /// Its consumers have more notifications pending than fit into one turn.
+    is_cut_short: bool,
+    /// The notification that the remaining consumers must get first.
+    event: Option<Box<ConsumerEvent>>,
+    /// Consumers that have not been told of a new retention policy yet.
+    unaware: Vec<u64>,
+    /// Consumers whose pending messages must be counted or indexed, which takes long.
+    uncounted: BTreeSet<u64>,
+    /// New replicated consumers that lead once a task has found their start.
+    unstarted: VecDeque<u64>,
+    /// What its info shows of the cluster, if there is one.
+    cluster: Option<Box<StreamView>>,
+    /// Consumers that have left it because it is being unloaded.
+    closing: Closing,
+    /// Why a task has failed to apply a committed configuration or to create a consumer, until the cluster asks.
+    failed_update: Option<StoreError>,
+    /// What a task has changed in its replica, until the cluster asks.
+    changed: Option<Box<replica::stream::Changed>>,
+    /// Who has had its store for reading, and who is next.
+    readers: scheduler::slow_read::ReaderQueue,
+    /// The trace of the message that it is handling in steps.
+    trace: Option<Box<Trace>>,
+    /// The work on the files of its consumers that are replicas.
+    saving: replica::consumer_state::StateWrites,
+    /// See [`Shard::set_remote_consumers`].
+    remote_consumers: Vec<crate::backup::ConsumerBackup>,
+}
+
+impl StreamEntry {
+    /// Its consumers except those of mirrors and sources, in the order of their names.
+    fn public_consumers(&self) -> impl Iterator<Item = &Consumer> {
+        let all = self.consumer_ids.values().filter_map(|id| self.consumers.get(id));
+        all.map(|entry| &entry.consumer).filter(|consumer| !consumer.config().direct)
+    }
+
+    /// How many those are.
+    fn public_count(&self) -> usize {
+        self.consumers.len().saturating_sub(self.direct_consumers.len())
+    }
+
+    /// The stream's name in log messages.
+    fn label(&self) -> String {
+        format!("'{} > {}'", self.account, self.name)
+    }
+}
+
+/// A consumer and the engine's state for it.
+pub(crate) struct ConsumerEntry {
+    stream: u64,
+    consumer: Consumer,
+    /// It waits for its turn to deliver, or for a sync of its stream.
+    queued: bool,
+    /// API answers that wait for its state to be written.
+    responses: ThinVec<PendingReply>,
+    /// The reply to its creation has not been sent, so it delivers nothing yet: the client may not read before it has
+    /// the reply, and messages that are not acknowledged in time are redelivered.
+    unannounced: bool,
+    /// What the cluster waits for, or the consumer waits for from the cluster.
+    handover: Handover,
+    /// On the leader of a replicated consumer: the proposals, and the output that waits for their commit.
+    unsent: Option<Box<Unsent>>,
+    /// What its info shows of the cluster, if there is one.
+    cluster: Option<Box<ClusterInfo>>,
+}
+
+/// A consumer's state while a task starts it for the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handover {
+    None,
+    /// A task has created it. It delivers nothing until [`Shard::host_consumer`] has returned it.
+    Created,
+    /// It is elected, and sleeps until a task has found its start.
+    Elected,
+    /// It is a replica whose state is in no log and no file yet, so it must not join its group.
+    Unsaved,
+}
+
+/// One shard of a server's JetStream. See the module for how to drive it.
+pub struct Shard {
+    shard: ShardId,
+    catalog: Arc<Catalog>,
+    exchange: Exchange,
+    settings: Settings,
+    disk: SharedDisk,
+    secrets: Secrets,
+    accounts: BTreeMap<String, Account>,
+    /// An account has gained or lost JetStream, its first stream or its last.
+    accounts_changed: bool,
+    streams: StreamEntries,
+    usage: Arc<ServerUsage>,
+    random: Random,
+    last_id: u64,
+    schedule: Schedule,
+    /// Streams with data to commit, except those with a sync in progress.
+    dirty: Vec<u64>,
+    snapshots: BTreeMap<u64, Snapshot>,
+    /// See [`Shard::set_old_peers`].
+    has_old_peers: bool,
+    restores: BTreeMap<u64, Restoring>,
+    /// Stream syncs that no thread has taken yet.
+    jobs: VecDeque<Job>,
+    /// Consumers whose states are to be written at once, for acknowledgements to be confirmed.
+    hurried: Vec<u64>,
+    /// Consumer writes and snapshot reads that no thread has taken yet.
+    writes: VecDeque<Job>,
+    /// The number of those that are running.
+    writing: usize,
+    /// Streams and consumers that are being removed from the disk.
+    removals: ById<Removal>,
+    /// The jobs that remove directories. They have their own queue, so that neither syncs nor tasks wait behind thousands.
+    removal_jobs: Tasks,
+    /// Background tasks other than disk jobs, and what follows each.
+    tasks: Tasks,
+    long_work: ById<LongWork>,
+    /// Streams that commit a batch as soon as it is synced, with their stores.
+    committing: BTreeMap<u64, Arc<StoreLease>>,
+    /// Periodic maintenance of stores.
+    maintenance: Maintenance,
+    /// Work that is done in steps, by its id in `ready`.
+    unfinished: ById<NextStep>,
+    /// Replies to direct gets that are being sent, with their streams.
+    direct_gets: ById<(u64, DirectGet)>,
+    /// The subjects of deleted streams: account, subjects, and how many of the first ones are still indexed.
+    gone_subjects: ById<(String, Arc<[String]>, usize)>,
+    /// Streams whose files a task creates, by account and name.
+    creations: BTreeMap<(String, String), Creation>,
+    /// Requests that wait for such a stream, or waited for one that is deleted now.
+    waiting_by_name: BTreeMap<(String, String), VecDeque<Waiting>>,
+    /// The number of streams whose messages may have to wait.
+    busy: usize,
+    /// Bytes of messages that wait for tasks.
+    waiting_bytes: usize,
+    /// Directories from which an entry was removed, each with its removal id. The next commit syncs them.
+    vacated: BTreeMap<PathBuf, u64>,
+    /// Replies that wait for the disk, of all streams.
+    held: usize,
+    /// The same for replies of the API.
+    pending_api_replies: usize,
+    /// Streams with acknowledged data that is not durable yet, and when to sync them.
+    unsynced: BTreeSet<u64>,
+    sync_at: Option<Timestamp>,
+    /// The current bursts of requests.
+    requests: Requests,
+    /// Delayed replies, in the order in which they are due.
+    delayed: VecDeque<Delayed>,
+    /// Consumers with something to deliver, snapshots with something to send, and other unfinished work.
+    ready: VecDeque<u64>,
+    /// How many have been taken from `ready`.
+    served: u64,
+    /// How streams are opened at the start.
+    parallel_for: ParallelFor,
+    /// Assigned streams whose stores a task opens or closes, or (`Some`) has opened, by account and name.
+    opening: BTreeMap<(String, String), Option<Opened>>,
+    /// Those of them that are new. Their directories must not be read: the first sync puts the metadata in place.
+    created_ahead: BTreeMap<(String, String), StreamMeta>,
+    for_cluster: ClusterOutbox,
+    /// Why the shard takes no more input.
+    failed: Option<String>,
+    api_total: u64,
+    api_errors: u64,
+    /// Calls of [`Shard::debug_check`] since its last check.
+    unchecked: Cell<usize>,
+}
+
+/// Randomness that need not be secret: ids, names, seeds. It comes from a seed, so that a run can
+/// be repeated (SplitMix64).
+#[derive(Clone, Debug)]
+struct Random(u64);
+
+impl Random {
+    fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.0;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+
+    /// Letters and digits.
+    fn name(&mut self, len: usize) -> String {
+        const ALPHABET: &[u8; 62] =
+            b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+        let mut letter = || {
+            let at = usize::try_from(self.next() % ALPHABET.len() as u64).unwrap_or(0);
+            char::from(ALPHABET[at])
+        };
+        (0..len).map(|_| letter()).collect()
+    }
+
+    /// An id for an advisory.
+    fn id(&mut self) -> String {
+        self.name(22)
+    }
+}
+
+impl Shard {
+    /// The only shard of a server, without accounts.
+    pub fn new(settings: Settings, disk: SharedDisk, secrets: Secrets, seed: u64) -> Shard {
+        let catalog = Shard::catalog(&settings, 1);
+        Shard::of_shard(ShardId::ONLY, catalog, settings, disk, secrets, seed)
+    }
+
+    /// The shards of a server, without accounts: `count` that hold streams, and in a cluster one before them for the
+    /// meta group.
+    pub fn shards(
+        count: usize,
+        settings: &Settings,
+        disk: &SharedDisk,
+        secrets: &Secrets,
+        seed: u64,
+    ) -> Vec<Shard> {
+        let first = usize::from(settings.clustered.is_some());
+        let count = first + count;
+        let catalog = Shard::catalog(settings, count);
+        let mut seeds = Random(seed);
+        let engine = |index| {
+            let (shard, catalog) = (ShardId { index, count, first }, catalog.clone());
+            let (settings, disk, secrets) = (settings.clone(), disk.clone(), secrets.clone());
+            Shard::of_shard(shard, catalog, settings, disk, secrets, seeds.next())
+        };
+        (0..count).map(engine).collect()
+    }
+
+    fn catalog(settings: &Settings, shards: usize) -> Arc<Catalog> {
+        let usage = ServerUsage::new(settings.max_memory, settings.max_store, shards);
+        usage.set_max_consumers(settings.default_max_consumers);
+        Arc::new(Catalog::new(Arc::new(usage), settings.max_duplicate_window))
+    }
+
+    fn of_shard(
+        shard: ShardId,
+        catalog: Arc<Catalog>,
+        settings: Settings,
+        disk: SharedDisk,
+        secrets: Secrets,
+        seed: u64,
+    ) -> Shard {
+        Shard {
+            shard,
+            usage: catalog.usage.clone(),
+            catalog,
+            exchange: Exchange::default(),
+            settings,
+            disk,
+            secrets,
+            accounts: BTreeMap::new(),
+            accounts_changed: false,
+            streams: StreamEntries::default(),
+            random: Random(seed),
+            last_id: 0,
+            schedule: Schedule::default(),
+            dirty: Vec::new(),
+            snapshots: BTreeMap::new(),
+            has_old_peers: false,
+            restores: BTreeMap::new(),
+            jobs: VecDeque::new(),
+            hurried: Vec::new(),
+            writes: VecDeque::new(),
+            writing: 0,
+            removals: ById::default(),
+            removal_jobs: Tasks::default(),
+            tasks: Tasks::default(),
+            committing: BTreeMap::new(),
+            maintenance: Maintenance::default(),
+            long_work: ById::default(),
+            unfinished: ById::default(),
+            direct_gets: ById::default(),
+            gone_subjects: ById::default(),
+            creations: BTreeMap::new(),
+            waiting_by_name: BTreeMap::new(),
+            busy: 0,
+            waiting_bytes: 0,
+            vacated: BTreeMap::new(),
+            held: 0,
+            pending_api_replies: 0,
+            unsynced: BTreeSet::new(),
+            sync_at: None,
+            requests: Requests::default(),
+            delayed: VecDeque::new(),
+            ready: VecDeque::new(),
+            served: 0,
+            parallel_for: crate::util::parallel::in_turn(),
+            opening: BTreeMap::new(),
+            created_ahead: BTreeMap::new(),
+            for_cluster: ClusterOutbox::default(),
+            failed: None,
+            api_total: 0,
+            api_errors: 0,
+            unchecked: Cell::new(0),
+        }
+    }
+
+    /// Lets several threads open streams at start-up.
+    pub fn set_parallel_for(&mut self, parallel_for: ParallelFor) {
+        self.parallel_for = parallel_for;
+    }
+
+    fn files(&self) -> Files<'_> {
+        Files {
+            disk: &self.disk,
+            settings: &self.settings,
+            secrets: &self.secrets,
+            parallel_for: &self.parallel_for,
+            is_serving: false,
+        }
+    }
+
+    /// How work is spread over threads at the start.
+    pub fn parallel_for(&self) -> ParallelFor {
+        self.parallel_for.clone()
+    }
+
+    /// The disk.
+    pub fn disk(&self) -> &SharedDisk {
+        &self.disk
+    }
+
+    /// Creates cryptographically secure random sources.
+    pub fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
+    /// The settings.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// The server's used and reserved bytes.
+    pub fn usage(&self) -> &Arc<ServerUsage> {
+        &self.usage
+    }
+
+    /// The number of this shard's API responses, and how many were errors.
+    pub fn api_counts(&self) -> (u64, u64) {
+        (self.api_total, self.api_errors)
+    }
+
+    /// Why the shard takes no more input, if it has failed.
+    pub fn failed(&self) -> Option<&str> {
+        self.failed.as_deref()
+    }
+
+    /// Handles a message that arrived on a subscription.
+    pub fn received(
+        &mut self,
+        target: Target,
+        account: &str,
+        message: Incoming,
+        requester: &dyn Requester,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        self.debug_check();
+        if self.failed.is_some() {
+            return;
+        }
+        let message = if target == Target::Api && !self.waiting_by_name.is_empty() {
+            let Some(message) = self.queue_by_name(account, message, requester) else {
+                return;
+            };
+            message
+        } else {
+            message
+        };
+        if self.busy > 0
+            && let Some(stream) = self.busy_stream(target, account, &message.subject)
+        {
+            return self.keep_waiting(stream, target, account, message, requester);
+        }
+        self.receive(target, account, message, requester, now, out);
+    }
+
+    /// Handles a message that need not wait.
+    fn receive(
+        &mut self,
+        target: Target,
+        account: &str,
+        message: Incoming,
+        requester: &dyn Requester,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        match target {
+            Target::Publish(id) => self.publish(id, message, now, out),
+            Target::Api => match self.consumer_to_reset(account, &message.subject) {
+                // Only the consumer's leader answers.
+                Some(id) if self.streams.consumer(id).is_some_and(|c| c.consumer.is_asleep()) => {}
+                Some(id) if self.counts_for_reset(id, account, &message) => {}
+                Some(id) => self.reset_consumer(id, &message, account, now, out),
+                None => self.api(account, &message, requester, now, out),
+            },
+            Target::DirectGet(id) => self.direct_get(id, &message, None, out),
+            Target::DirectGetLast(id) => {
+                let subject = last_subject(&message.subject);
+                self.direct_get(id, &message, Some(subject), out);
+            }
+            Target::Source(id, source) => self.source_message(id, source, message, now, out),
+            Target::Ack(id) => self.ack(id, &message, now, out),
+            Target::StreamAck(id) => self.ack_by_name(id, &message, now, out),
+            Target::FlowControl(id) => self.flow_control(id, &message, now, out),
+            Target::Next(id) => self.pull(id, &message, now, out),
+            Target::DeadLetter(id) => {
+                self.with_consumer(id, now, out, |entry, turn| {
+                    entry.consumer.dead_letter_replied(turn, &message.subject, &message.payload);
+                });
+            }
+            Target::SnapshotAck(id) => self.snapshot_acked(id),
+            Target::Restore(id) => self.restore_chunk(id, &message, now, out),
+            // The cluster layer around this engine handles these.
+            Target::Group(_) | Target::Cluster | Target::Forwarded => {}
+        }
+    }
+
+    /// Whether [`Shard::work`] has something to do.
+    pub fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// When [`Shard::tick`] has something to do.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        let delayed = self.delayed.front().map(|response| response.at);
+        let drops = self.drops_deadline();
+        [self.schedule.next(), self.sync_at, delayed, drops].into_iter().flatten().min()
+    }
+
+    /// Stops the shard: notifies waiting clients, and closes the stores.
+    pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
+        self.finish_effects(now, out);
+        let accounts = self.accounts.values();
+        let streams: Vec<u64> = accounts.flat_map(|a| a.streams.values().copied()).collect();
+        self.stop_streams(&streams, now, out);
+        self.leave(out);
+    }
+
+    /// Stops streams and their consumers. Their disk jobs run together, in parallel where possible.
+    fn stop_streams(&mut self, streams: &[u64], now: Timestamp, out: &mut dyn Host) {
+        let mut jobs = Vec::new();
+        for id in streams {
+            self.stop_consumers(*id, &mut jobs, now, out);
+            let Some(entry) = self.streams.get_mut(id) else { continue };
+            let closing = std::mem::take(&mut entry.closing);
+            self.close_now(closing, now, out);
+            let Some(entry) = self.streams.get_mut(id) else { continue };
+            let label = format!("stream '{}'", entry.name);
+            match entry.stream.start_stop(now) {
+                Ok(job) => jobs.extend(job.map(|job| (label, job))),
+                Err(error) => out.log(Level::Warn, &format!("Could not stop {label}: {error}")),
+            }
+        }
+        let run = |at: usize| {
+            // The result is checked below.
+            let _ = jobs.get(at).map(|(_, job)| job.run());
+        };
+        (self.parallel_for)(jobs.len(), &run);
+        for (label, job) in jobs {
+            if let Err(failure) = job.run() {
+                let error = failure.error();
+                out.log(Level::Warn, &format!("Could not stop {label}: {error}"));
+            }
+        }
+    }
+
+    /// Stops a stream's consumers, and adds their final writes to `jobs`.
+    fn stop_consumers(
+        &mut self,
+        stream: u64,
+        jobs: &mut Vec<(String, Arc<DiskJob>)>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let Some(entry) = self.streams.get(&stream) else { return };
+        let consumers: Vec<u64> = entry.consumer_ids.values().copied().collect();
+        for consumer in consumers {
+            self.with_consumer(consumer, now, out, |entry, _| entry.consumer.announce_shutdown());
+            if let Some(entry) = self.streams.consumer_mut(consumer)
+                && let Some(job) = entry.consumer.start_stop(now)
+            {
+                jobs.push((format!("consumer '{}'", entry.consumer.name()), job));
+            }
+        }
+    }
+
+    /// A new id for anything that has its own messages, from the same sequence as stream and consumer ids.
+    pub fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Stops JetStream on all shards because nothing can be stored, so that clients get no responders.
+    fn shut_down(&mut self, error: StoreError, out: &mut dyn Host) {
+        let reason = error.to_string();
+        self.announce_failure(&reason);
+        self.stop_serving(reason, out);
+    }
+
+    /// Stops taking input on this shard.
+    fn stop_serving(&mut self, reason: String, out: &mut dyn Host) {
+        self.failed = Some(reason);
+        self.leave(out);
+    }
+
+    /// Ends all subscriptions.
+    fn leave(&self, out: &mut dyn Host) {
+        let streams: Vec<u64> =
+            self.accounts.values().flat_map(|account| account.streams.values().copied()).collect();
+        for id in streams {
+            self.leave_stream(id, out);
+        }
+        for id in self.snapshots.keys() {
+            out.unsubscribe_all(Target::SnapshotAck(*id));
+        }
+        for id in self.restores.keys() {
+            out.unsubscribe_all(Target::Restore(*id));
+        }
+        out.unsubscribe_all(Target::Api);
+    }
+
+    fn leave_stream(&self, id: u64, out: &mut dyn Host) {
+        let Some(entry) = self.streams.get(&id) else { return };
+        if self.settings.clustered.is_none() {
+            out.limit_rate(&entry.account, &entry.name, None);
+        }
+        for consumer in entry.consumer_ids.values() {
+            assets::consumers::unsubscribe(*consumer, &entry.account, out);
+        }
+        for source in entry.sources.keys() {
+            out.unsubscribe_all(Target::Source(id, *source));
+        }
+        for target in of_stream(id) {
+            out.unsubscribe_all(target);
+        }
+    }
+
+    /// Marks a stream for the next commit.
+    fn mark_dirty(&mut self, id: u64) {
+        if let Some(entry) = self.streams.get_mut(&id)
+            && !entry.dirty
+        {
+            entry.dirty = true;
+            if !entry.syncing {
+                self.dirty.push(id);
+            }
+        }
+    }
+
+    /// Whether the account has a stream of that name.
+    fn is_taken(&self, account: &str, name: &str) -> bool {
+        self.stream_id(account, name).is_some()
+            || self.is_offline(account, name)
+            || self.is_being_placed(account, name)
+            || self.creations.contains_key(&(account.to_owned(), name.to_owned()))
+    }
+
+    /// The consumer that a request asks to reset, if it is such a request.
+    fn consumer_to_reset(&self, account: &str, subject: &[u8]) -> Option<u64> {
+        let (stream, consumer) = reset_consumer(subject)?;
+        self.streams.get(&self.stream_id(account, stream)?)?.consumer_ids.get(consumer).copied()
+    }
+
+    /// The stream of that name.
+    fn stream_id(&self, account: &str, name: &str) -> Option<u64> {
+        self.accounts.get(account)?.streams.get(name).copied()
+    }
+}
+
+/// The time between two moments, formatted for log lines.
+fn elapsed(from: Timestamp, to: Timestamp) -> String {
+    let nanos = to.saturating_since(from).as_nanos();
+    crate::duration::format(i64::try_from(nanos).unwrap_or(i64::MAX))
+}
+
+/// The targets of a stream's own subscriptions, except those for its mirror and sources.
+fn of_stream(id: u64) -> [Target; 4] {
+    [Target::Publish(id), Target::DirectGet(id), Target::DirectGetLast(id), Target::StreamAck(id)]
+}
+
+/// The subject after `$JS.API.DIRECT.GET.<stream>.`.
+fn last_subject(subject: &[u8]) -> &[u8] {
+    let mut tokens = subject.splitn(6, |byte| *byte == b'.');
+    tokens.nth(5).unwrap_or_default()
+}

@@ -1,0 +1,461 @@
+//! What monitoring shows.
+
+use super::accounts::usage;
+use super::accounts::usage::UNTIERED;
+use super::api::info::InfoOptions;
+use super::recovery::paths;
+use super::{Host, Shard};
+use crate::api::responses::ClusterInfo;
+use crate::config::{StorageType, StreamConfig};
+use crate::consumer::ConsumerInfo;
+use crate::disk::Disk;
+use crate::quote::quote;
+use crate::stream::sourcing::StreamSourceInfo;
+use crate::types::StreamState;
+use crate::util::time::Timestamp;
+use crate::util::work_counter;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::path::Path;
+
+/// The maximum number of streams and consumers that one call of [`Shard::account_detail`] shows.
+const MAX_SHOWN_PER_TURN: usize = 128;
+/// The cost of showing one, in subject comparisons.
+const STEPS_OF_A_DETAIL: usize = 100;
+
+/// All accounts together.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Totals {
+    /// Accounts that may use JetStream.
+    pub accounts: usize,
+    /// Their streams.
+    pub streams: usize,
+    /// Their consumers.
+    pub consumers: usize,
+    /// Their messages.
+    pub messages: u64,
+    /// The bytes of their messages.
+    pub bytes: u64,
+}
+
+/// Which accounts use JetStream.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct AccountsInUse {
+    /// How many have JetStream enabled.
+    pub enabled: usize,
+    /// Those that have streams.
+    pub with_streams: BTreeSet<String>,
+}
+
+/// Which account details to show.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DetailOptions {
+    /// One account alone.
+    pub account: Option<String>,
+    /// All accounts.
+    pub accounts: bool,
+    /// Their streams.
+    pub streams: bool,
+    /// The streams' consumers.
+    pub consumers: bool,
+    /// The consumers of mirrors and sources, too.
+    pub direct_consumers: bool,
+    /// Configurations.
+    pub config: bool,
+    /// The names of RAFT groups, and how many streams and consumers this server leads.
+    pub raft: bool,
+    /// Only the streams that this server leads.
+    pub led_streams_only: bool,
+    /// Where the page of accounts starts.
+    pub offset: usize,
+    /// How many accounts fit; `None` for all of them.
+    pub limit: Option<usize>,
+}
+
+/// How the API was used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct ApiDetail {
+    level: u32,
+    /// Requests that were answered.
+    pub total: u64,
+    /// Those of them that failed.
+    pub errors: u64,
+}
+
+/// An account.
+#[derive(Debug, Serialize)]
+pub struct AccountDetail {
+    /// The name that is shown.
+    pub name: String,
+    /// Its account name.
+    pub id: String,
+    memory: u64,
+    storage: u64,
+    reserved_memory: u64,
+    reserved_storage: u64,
+    accounts: usize,
+    ha_assets: usize,
+    /// Its requests to the API.
+    pub api: ApiDetail,
+    /// Its streams by name, if they were asked for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stream_detail: Vec<StreamDetail>,
+    /// Where the next part begins, if this one is cut short.
+    #[serde(skip)]
+    pub rest: Option<DetailCursor>,
+}
+
+impl AccountDetail {
+    /// Adds the next step of the same account.
+    pub fn append(&mut self, part: AccountDetail) {
+        for mut next in part.stream_detail {
+            match self.stream_detail.last_mut().filter(|last| last.name == next.name) {
+                Some(last) => {
+                    last.consumer_detail.append(&mut next.consumer_detail);
+                    last.direct_consumer_detail.append(&mut next.direct_consumer_detail);
+                    last.consumer_raft_groups.append(&mut next.consumer_raft_groups);
+                }
+                None => self.stream_detail.push(next),
+            }
+        }
+        self.rest = part.rest;
+    }
+}
+
+/// A place among the streams and consumers of an account on one shard. The default is the beginning.
+#[derive(Clone, Debug, Default)]
+pub struct DetailCursor {
+    stream: String,
+    /// The first consumer of that stream that is still to be shown.
+    consumer: String,
+}
+
+/// The names of the stream directories in a store, by account. Listing thousands takes long, so the thread that asks
+/// for a health check does it.
+#[derive(Debug, Default)]
+pub struct StoredStreams(BTreeMap<String, Vec<String>>);
+
+impl StoredStreams {
+    /// Lists the streams of one account; an empty name stands for all. It waits for the disk.
+    pub fn list(disk: &dyn Disk, store: &Path, only: &str) -> StoredStreams {
+        let entries = |dir: &Path| disk.list(dir).unwrap_or_default().into_iter();
+        // The directory of an account may be a link.
+        let accounts = entries(store).map(|entry| entry.name);
+        let accounts = accounts.filter(|account| only.is_empty() || account == only);
+        let with_streams = accounts.map(|account| {
+            let streams = entries(&paths::streams(store, &account));
+            let streams = streams.filter(|entry| entry.is_dir && !entry.name.starts_with('.'));
+            (account, streams.map(|entry| entry.name).collect())
+        });
+        StoredStreams(with_streams.collect())
+    }
+}
+
+/// A stream.
+#[derive(Debug, Serialize)]
+pub struct StreamDetail {
+    /// Its name.
+    pub name: String,
+    created: Timestamp,
+    /// Its peers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterInfo>,
+    /// Its configuration, if that was asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config: Option<StreamConfig>,
+    /// What it holds.
+    pub state: StreamState,
+    /// Its consumers, if they were asked for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub consumer_detail: Vec<ConsumerInfo>,
+    /// The consumers of mirrors and sources, if they were asked for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub direct_consumer_detail: Vec<ConsumerInfo>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mirror: Option<StreamSourceInfo>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sources: Vec<StreamSourceInfo>,
+    /// In a cluster, the name of its RAFT group, if that was asked for.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream_raft_group: String,
+    /// The same for the consumers that are shown.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub consumer_raft_groups: Vec<ConsumerRaftGroup>,
+}
+
+/// The RAFT group of a consumer.
+#[derive(Debug, Serialize)]
+pub struct ConsumerRaftGroup {
+    /// The name of the consumer.
+    pub name: String,
+    /// The name of the group.
+    pub raft_group: String,
+}
+
+/// A problem that a health check has found.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Unhealthy {
+    /// The account, stream or consumer does not exist. If false, it exists but does not work.
+    pub missing: bool,
+    /// The account.
+    pub account: String,
+    /// The stream; empty if it is about the account.
+    pub stream: String,
+    /// The consumer; empty if it is about the stream.
+    pub consumer: String,
+    /// The error text.
+    pub error: String,
+}
+
+impl Unhealthy {
+    /// The last of these names that is not empty (account, stream, consumer) is unknown.
+    pub fn not_found(names: [&str; 3]) -> Unhealthy {
+        let [account, stream, consumer] = names.map(quote);
+        let text = match names {
+            [_, "", _] => format!("JetStream account {account} not found"),
+            [_, _, ""] => format!("JetStream stream {stream} not found on account {account}"),
+            _ => format!(
+                "JetStream consumer {consumer} not found for stream {stream} on account {account}"
+            ),
+        };
+        Unhealthy::new(true, names, text)
+    }
+
+    /// A problem of an account, stream or consumer, named in this order.
+    pub fn new(missing: bool, names: [&str; 3], error: String) -> Unhealthy {
+        let [account, stream, consumer] = names.map(str::to_owned);
+        Unhealthy { missing, account, stream, consumer, error }
+    }
+}
+
+impl Totals {
+    /// Adds the totals of another shard, which has the same accounts.
+    #[must_use]
+    pub fn with_shard(self, other: Totals) -> Totals {
+        Totals {
+            accounts: self.accounts.max(other.accounts),
+            streams: self.streams + other.streams,
+            consumers: self.consumers + other.consumers,
+            messages: self.messages + other.messages,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+}
+
+impl Shard {
+    /// All accounts together, on this shard.
+    pub fn totals(&self) -> Totals {
+        let mut totals = Totals::default();
+        for account in self.accounts.values().filter(|account| account.enabled) {
+            totals.accounts += 1;
+            for entry in account.streams.values().filter_map(|id| self.streams.get(id)) {
+                let state = entry.stream.state();
+                totals.streams += 1;
+                totals.consumers += entry.public_count();
+                totals.messages += state.messages;
+                totals.bytes += state.bytes;
+            }
+        }
+        totals
+    }
+
+    /// Which accounts use JetStream, if that has changed since the last call.
+    pub fn changed_accounts(&mut self) -> Option<AccountsInUse> {
+        if !std::mem::take(&mut self.accounts_changed) {
+            return None;
+        }
+        let with_streams = self.accounts.iter().filter(|(_, account)| !account.streams.is_empty());
+        Some(AccountsInUse {
+            enabled: self.accounts.values().filter(|account| account.enabled).count(),
+            with_streams: with_streams.map(|(name, _)| name.clone()).collect(),
+        })
+    }
+
+    /// The names of the accounts that are wanted, in order.
+    pub fn wanted_accounts(&self, wanted: &DetailOptions) -> Vec<String> {
+        let enabled = self.accounts.iter().filter(|(_, account)| account.enabled);
+        let names: Vec<String> = enabled.map(|(name, _)| name.clone()).collect();
+        let found = wanted.account.as_ref().filter(|name| names.contains(name));
+        match (found, wanted.accounts) {
+            (Some(name), _) => vec![name.clone()],
+            (None, false) => Vec::new(),
+            (None, true) => match wanted.limit {
+                None => names,
+                Some(limit) => names.into_iter().skip(wanted.offset).take(limit).collect(),
+            },
+        }
+    }
+
+    /// The requested details of an account, with a bounded part of its streams and consumers on this shard, beginning
+    /// at `from`. The caller asks for the [`rest`](AccountDetail::rest), so that the engine can serve others in between.
+    pub fn account_detail(
+        &mut self,
+        name: &str,
+        wanted: &DetailOptions,
+        from: &DetailCursor,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<AccountDetail> {
+        let account = self.accounts.get(name).filter(|account| account.enabled)?;
+        let used = |storage| {
+            let tiers = account.usage.tiers().into_iter();
+            tiers.map(|tier| tier.used.everywhere(storage)).fold(0, i64::saturating_add)
+        };
+        let limit = |storage| {
+            let limits = account.limits.get(UNTIERED);
+            // No limit shows as the largest number.
+            limits.map_or(0, |limits| usage::storage_limit(limits, storage)).cast_unsigned()
+        };
+        let (total, errors) = account.api_counts();
+        let mut detail = AccountDetail {
+            name: name.to_owned(),
+            id: name.to_owned(),
+            memory: u64::try_from(used(StorageType::Memory)).unwrap_or(0),
+            storage: u64::try_from(used(StorageType::File)).unwrap_or(0),
+            reserved_memory: limit(StorageType::Memory),
+            reserved_storage: limit(StorageType::File),
+            accounts: 0,
+            ha_assets: 0,
+            api: ApiDetail { level: 0, total, errors },
+            stream_detail: Vec::new(),
+            rest: None,
+        };
+        if wanted.streams {
+            let (page, rest) = self.page_of_details(&account.streams, wanted, from);
+            let details = page
+                .into_iter()
+                .filter_map(|(id, consumers)| self.stream_detail(id, &consumers, wanted, now, out));
+            (detail.stream_detail, detail.rest) = (details.collect(), rest);
+        }
+        Some(detail)
+    }
+
+    /// The streams of one part, each with its consumers in that part, and where the next part begins.
+    fn page_of_details(
+        &self,
+        streams: &BTreeMap<String, u64>,
+        wanted: &DetailOptions,
+        from: &DetailCursor,
+    ) -> (Vec<(u64, Vec<u64>)>, Option<DetailCursor>) {
+        let (mut page, mut room) = (Vec::new(), MAX_SHOWN_PER_TURN);
+        for (name, id) in
+            streams.range::<str, _>((Bound::Included(&*from.stream), Bound::Unbounded))
+        {
+            let rest = |consumer: &str| DetailCursor {
+                stream: name.clone(),
+                consumer: consumer.to_owned(),
+            };
+            if room == 0 {
+                return (page, Some(rest("")));
+            }
+            let first = if *name == from.stream { &*from.consumer } else { "" };
+            let entry = self.streams.get(id).filter(|_| wanted.consumers);
+            let mut consumers = entry.into_iter().flat_map(|entry| {
+                entry.consumer_ids.range::<str, _>((Bound::Included(first), Bound::Unbounded))
+            });
+            let shown: Vec<u64> = consumers.by_ref().take(room).map(|(_, id)| *id).collect();
+            room = room.saturating_sub(1 + shown.len());
+            page.push((*id, shown));
+            if let Some((next, _)) = consumers.next() {
+                return (page, Some(rest(next)));
+            }
+        }
+        (page, None)
+    }
+
+    fn stream_detail(
+        &mut self,
+        id: u64,
+        consumers: &[u64],
+        wanted: &DetailOptions,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<StreamDetail> {
+        let info =
+            self.stream_info(id, InfoOptions { cluster: true, ..InfoOptions::default() }, now)?;
+        let entry = self.streams.get(&id)?;
+        let name = entry.name.clone();
+        // The info of a clustered stream counts the consumers of all servers.
+        let public = entry.public_count();
+        let state = StreamState { consumers: public as u64, ..info.state };
+        let (mut shown, mut direct) = (Vec::new(), Vec::new());
+        work_counter::count((1 + consumers.len()) * STEPS_OF_A_DETAIL);
+        for &consumer in consumers {
+            let is_direct =
+                self.streams.consumer(consumer).is_some_and(|c| c.consumer.config().direct);
+            let Some(mut info) = self.consumer_info(consumer, false, now, out) else { continue };
+            if !wanted.config {
+                info.config = None;
+            }
+            if is_direct { direct.push(info) } else { shown.push(info) }
+        }
+        Some(StreamDetail {
+            name,
+            created: info.created,
+            cluster: info.cluster,
+            config: wanted.config.then_some(info.config),
+            state,
+            consumer_detail: shown,
+            direct_consumer_detail: if wanted.direct_consumers { direct } else { Vec::new() },
+            mirror: info.mirror,
+            sources: info.sources,
+            stream_raft_group: String::new(),
+            consumer_raft_groups: Vec::new(),
+        })
+    }
+
+    /// Checks that all of this shard's stored assets are present and working; an empty name stands for all.
+    ///
+    /// # Errors
+    /// The problems, in the order in which they were found.
+    pub fn check_assets(
+        &self,
+        [account, stream, consumer]: [&str; 3],
+        stored: &StoredStreams,
+    ) -> Result<(), Vec<Unhealthy>> {
+        let mut wrong = Vec::new();
+        if !account.is_empty() && !self.is_enabled(account) {
+            return Err(vec![Unhealthy::not_found([account, "", ""])]);
+        }
+        for (name, state) in &self.accounts {
+            if !state.enabled || (!account.is_empty() && name != account) {
+                continue;
+            }
+            if !stream.is_empty() && !self.shard.holds(name, stream) {
+                continue;
+            }
+            let is_known = state.streams.contains_key(stream) || state.offline.contains_key(stream);
+            if !stream.is_empty() && !is_known {
+                wrong.push(Unhealthy::not_found([name, stream, ""]));
+                continue;
+            }
+            for lost in stored.0.get(name).into_iter().flatten() {
+                let is_wanted =
+                    (stream.is_empty() || lost == stream) && self.shard.holds(name, lost);
+                // The stream may have been deleted since the listing.
+                if is_wanted
+                    && !self.is_taken(name, lost)
+                    && self.disk.exists(&self.stream_dir(name, lost))
+                {
+                    let text = format!("JetStream stream '{name} > {lost}' could not be recovered");
+                    wrong.push(Unhealthy::new(false, [name, lost, ""], text));
+                }
+            }
+            for (known, id) in &state.streams {
+                if !stream.is_empty() && known != stream {
+                    continue;
+                }
+                let Some(entry) = self.streams.get(id) else { continue };
+                if !consumer.is_empty() && !entry.consumer_ids.contains_key(consumer) {
+                    wrong.push(Unhealthy::not_found([name, known, consumer]));
+                }
+                if let Some(error) = entry.stream.trouble() {
+                    let text = format!("JetStream stream '{name} > {known}' write error: {error}");
+                    wrong.push(Unhealthy::new(false, [name, known, ""], text));
+                }
+            }
+        }
+        if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+    }
+}

@@ -1,0 +1,469 @@
+//! Opening stored streams and consumers. This needs no engine state, so that at start-up the driver's threads can open
+//! many streams at once.
+
+use super::paths;
+use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
+use crate::consumer::store::ConsumerStore;
+use crate::consumer::store::files::ConsumerDirectory;
+use crate::disk::{Durability, SharedDisk, staging_path};
+use crate::shard::assets::offline;
+use crate::shard::assets::offline::StoredConsumer;
+use crate::shard::{Commit, Secrets, Settings};
+use crate::store::Store;
+use crate::store::error::StoreResult;
+use crate::store::file::record::NamedHash;
+use crate::store::file::{FileStore, FileStoreOptions};
+use crate::store::limits::{Limits, raises_age};
+use crate::store::memory::MemoryStore;
+use crate::stream::RecentIds;
+use crate::util::parallel::{ParallelFor, all_of, on_half};
+use crate::util::time::{DateTime, Timestamp};
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+const META: &str = "meta.inf";
+const META_SUM: &str = "meta.sum";
+const META_KEY: &str = "meta.key";
+
+/// The context for opening stores.
+pub(crate) struct Files<'a> {
+    pub disk: &'a SharedDisk,
+    pub settings: &'a Settings,
+    pub secrets: &'a Secrets,
+    pub parallel_for: &'a ParallelFor,
+    /// Clients are being served, so reading a store must leave them processors.
+    pub is_serving: bool,
+}
+
+/// The contents of a stream's directory.
+pub(crate) struct FoundStream {
+    pub meta: StreamMeta,
+    /// Why the stream cannot run on this server, if so.
+    pub offline: Option<String>,
+    /// Its consumers, or the errors of reading them.
+    pub consumers: Vec<Result<StoredConsumer, String>>,
+}
+
+impl FoundStream {
+    /// Whether the stream and all consumers in `dir` are readable, supported and correctly named.
+    fn can_run(&self, dir: &Path) -> bool {
+        let is_fine = |found: &Result<StoredConsumer, String>| {
+            found.as_ref().is_ok_and(|consumer| {
+                consumer.offline.is_none() && consumer.name == consumer.meta.name
+            })
+        };
+        self.offline.is_none()
+            && dir.file_name().is_some_and(|name| name == self.meta.config.name.as_str())
+            && self.consumers.iter().all(is_fine)
+    }
+}
+
+/// A stream's store with the configuration it was opened with, and its consumers' stores. These are large and may be
+/// many, so they share one allocation, which leaves no holes in the heap when it is freed.
+struct OpenedStream {
+    account: String,
+    config: StreamConfig,
+    store: Option<StoreResult<Box<dyn Store>>>,
+    ids: Option<Box<RecentIds>>,
+    consumers: HashMap<String, ConsumerStore>,
+}
+
+/// Stores that were opened ahead of the engine, by stream. A store that is missing here, or was opened with a different
+/// configuration, is opened when it is needed.
+#[derive(Default)]
+pub(crate) struct Opened(BTreeMap<String, OpenedStream>);
+
+impl Opened {
+    /// Consumers of one stream.
+    pub fn consumers(account: &str, config: &StreamConfig, stores: Vec<ConsumerStore>) -> Opened {
+        let by_name = stores.into_iter().map(|store| (store.config().name.clone(), store));
+        let stream = OpenedStream {
+            account: account.to_owned(),
+            config: config.clone(),
+            store: None,
+            ids: None,
+            consumers: by_name.collect(),
+        };
+        Opened(BTreeMap::from([(config.name.clone(), stream)]))
+    }
+
+    /// The store of one stream.
+    pub fn stream(
+        account: &str,
+        config: StreamConfig,
+        mut store: StoreResult<Box<dyn Store>>,
+        now: Timestamp,
+    ) -> Opened {
+        let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+        let (name, account) = (config.name.clone(), account.to_owned());
+        let stream =
+            OpenedStream { account, config, store: Some(store), ids, consumers: HashMap::new() };
+        Opened(BTreeMap::from([(name, stream)]))
+    }
+
+    fn of(&mut self, account: &str, stream: &str) -> Option<&mut OpenedStream> {
+        self.0.get_mut(stream).filter(|opened| opened.account == account)
+    }
+
+    /// The store of a stream.
+    pub fn take_stream(
+        &mut self,
+        account: &str,
+        config: &StreamConfig,
+    ) -> Option<StoreResult<Box<dyn Store>>> {
+        let opened = self.of(account, &config.name)?;
+        if opened.config == *config { opened.store.take() } else { None }
+    }
+
+    /// The recent message ids of a stream, if they were read with its store.
+    pub fn take_ids(&mut self, account: &str, stream: &str) -> Option<Box<RecentIds>> {
+        self.of(account, stream)?.ids.take()
+    }
+
+    /// The store of a consumer.
+    pub fn take_consumer(
+        &mut self,
+        account: &str,
+        stream: &str,
+        name: &str,
+        config: &ConsumerConfig,
+    ) -> Option<ConsumerStore> {
+        let store = self.of(account, stream)?.consumers.remove(name)?;
+        (store.config() == config).then_some(store)
+    }
+}
+
+impl Files<'_> {
+    /// Opens the store of a stream.
+    pub fn open_store(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+        created: DateTime,
+        now: Timestamp,
+    ) -> StoreResult<Box<dyn Store>> {
+        self.create_store(account, config, created, true, now)
+    }
+
+    /// Opens the store of a stream whose files say `stored`, and gives it the configuration `wanted`.
+    pub fn reopen(
+        &self,
+        account: &str,
+        stored: &StreamMeta,
+        wanted: &StreamConfig,
+        is_replica: bool,
+        now: Timestamp,
+    ) -> StoreResult<Box<dyn Store>> {
+        let (mut first, mut wanted) = (stored.config.clone(), wanted.clone());
+        if is_replica {
+            // Its log says where the limits changed, and what had expired by then.
+            wanted = Limits::of(&first).applied_to(&wanted);
+            if raises_age(&first, &wanted) {
+                first.max_age = wanted.max_age;
+            }
+        }
+        let mut store = self.open_store(account, &first, stored.created, now)?;
+        if stored.config != wanted {
+            store.update_config(wanted, now)?;
+        }
+        Ok(store)
+    }
+
+    /// Opens the store of a new stream. Unless `are_parents_durable`, its first sync covers the account's directories too:
+    /// another stream may have created them, and a replica does not sync for minutes.
+    pub fn create_store(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+        created: DateTime,
+        are_parents_durable: bool,
+        now: Timestamp,
+    ) -> StoreResult<Box<dyn Store>> {
+        if config.storage == StorageType::Memory {
+            return Ok(Box::new(MemoryStore::new(config.clone())?));
+        }
+        let dir = paths::stream(&self.settings.store_dir, account, &config.name);
+        let mut options = self.options(account, dir, created);
+        // The account's directory, and `streams` in it.
+        options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
+        Ok(Box::new(FileStore::open(options, config.clone(), now).map_err(|error| error.0)?))
+    }
+
+    /// Opens the store of a stream in that directory.
+    pub fn open_files(
+        &self,
+        account: &str,
+        config: &StreamConfig,
+        dir: PathBuf,
+        created: DateTime,
+        now: Timestamp,
+    ) -> StoreResult<FileStore> {
+        FileStore::open(self.options(account, dir, created), config.clone(), now)
+            .map_err(|error| error.0)
+    }
+
+    fn options(&self, account: &str, dir: PathBuf, created: DateTime) -> FileStoreOptions {
+        let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
+        options.encryption = self.settings.encryption(account);
+        options.spread =
+            if self.is_serving { on_half(self.parallel_for) } else { self.parallel_for.clone() };
+        options
+    }
+
+    /// Where the consumers of a stream keep their files.
+    pub fn consumer_directory(&self, account: &str, stream: &str) -> Arc<ConsumerDirectory> {
+        let dir = paths::stream(&self.settings.store_dir, account, stream);
+        self.consumer_directory_in(&dir, account, stream)
+    }
+
+    /// The same for a stream in that directory.
+    pub fn consumer_directory_in(
+        &self,
+        dir: &Path,
+        account: &str,
+        stream: &str,
+    ) -> Arc<ConsumerDirectory> {
+        let secrets = self.secrets.clone();
+        Arc::new(ConsumerDirectory {
+            disk: self.disk.clone(),
+            path: paths::consumers(dir),
+            stream: stream.to_owned(),
+            durability: match self.settings.commit {
+                Commit::Durable => Durability::Synced,
+                Commit::Lazy(_) => Durability::Lazy,
+            },
+            encryption: self.settings.encryption(account),
+            random: Box::new(move |bytes| secrets().fill(bytes)),
+        })
+    }
+
+    /// Reads these stream directories of an account, and opens the streams that can run as they are, each with its
+    /// consumers. The caller opens any other stream itself, and gets the error then.
+    pub fn open_together(
+        &self,
+        account: &str,
+        dirs: &[PathBuf],
+        now: Timestamp,
+    ) -> (Vec<Result<FoundStream, String>>, Opened) {
+        let mut found = all_of(self.parallel_for, dirs, |dir| self.find_stream(account, dir));
+        let listed = all_of(self.parallel_for, dirs, |dir| self.consumer_dirs(dir));
+        let places: Vec<(usize, PathBuf)> = listed
+            .into_iter()
+            .enumerate()
+            .flat_map(|(at, l)| l.into_iter().map(move |d| (at, d)))
+            .collect();
+        let consumers = all_of(self.parallel_for, &places, |(at, dir)| match &found[*at] {
+            Ok(stream) => Some(self.find_consumer(account, &stream.meta.config.name, dir)),
+            Err(_) => None,
+        });
+        for ((at, _), consumer) in places.iter().zip(consumers) {
+            if let (Ok(stream), Some(consumer)) = (&mut found[*at], consumer) {
+                stream.consumers.push(consumer);
+            }
+        }
+        let runnable: Vec<&FoundStream> = found
+            .iter()
+            .zip(dirs)
+            .filter_map(|(found, dir)| found.as_ref().ok().filter(|found| found.can_run(dir)))
+            .collect();
+        let stores = all_of(self.parallel_for, &runnable, |stream| {
+            let config = repaired(stream.meta.config.clone());
+            let mut store = self.open_store(account, &config, stream.meta.created, now);
+            let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+            (config, store, ids)
+        });
+        let mut opened = BTreeMap::new();
+        let mut consumers = Vec::new();
+        for (stream, (config, store, ids)) in runnable.into_iter().zip(stores) {
+            let directory = self.consumer_directory(account, &config.name);
+            for meta in stream.consumers.iter().flatten().map(|consumer| &consumer.meta) {
+                consumers.push((directory.clone(), config.storage, meta));
+            }
+            let account = account.to_owned();
+            let count = stream.consumers.len();
+            let stream = OpenedStream {
+                account,
+                config,
+                store: Some(store),
+                ids,
+                consumers: HashMap::with_capacity(count),
+            };
+            opened.insert(stream.config.name.clone(), stream);
+        }
+        let stores = all_of(self.parallel_for, &consumers, |(directory, storage, meta)| {
+            let ConsumerMeta { created, name, config } = meta;
+            open_consumer(directory, *storage, name, *created, config.clone()).ok()
+        });
+        for ((directory, _, meta), store) in consumers.into_iter().zip(stores) {
+            if let (Some(stream), Some(store)) = (opened.get_mut(&directory.stream), store) {
+                stream.consumers.insert(meta.name.clone(), store);
+            }
+        }
+        (found, Opened(opened))
+    }
+
+    /// Reads a stream's directory, except its consumers.
+    pub fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, String> {
+        let name = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+        let content = self.read_meta(account, dir, &name, true)?;
+        let meta: StreamMeta = serde_json::from_slice(&content).map_err(|error| {
+            format!("  Error unmarshalling stream metafile {:?}: {error}", dir.join(META))
+        })?;
+        if !crate::disk::is_file_name(&meta.config.name) {
+            return Err(format!("  Invalid stream name in metafile {:?}", dir.join(META)));
+        }
+        let offline = offline::stream_reason(&content, &meta.config);
+        Ok(FoundStream { meta, offline, consumers: Vec::new() })
+    }
+
+    /// The directories of a stream's consumers.
+    pub fn consumer_dirs(&self, stream: &Path) -> Vec<PathBuf> {
+        let dir = paths::consumers(stream);
+        let entries = self.disk.list(&dir).unwrap_or_default();
+        entries.into_iter().filter(|entry| entry.is_dir).map(|entry| dir.join(entry.name)).collect()
+    }
+
+    pub fn find_consumer(
+        &self,
+        account: &str,
+        stream: &str,
+        dir: &Path,
+    ) -> Result<StoredConsumer, String> {
+        let name = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+        let content = self.read_meta(account, dir, &format!("{stream}.{name}"), false)?;
+        let meta: ConsumerMeta = serde_json::from_slice(&content).map_err(|error| {
+            format!("    Error unmarshalling consumer metafile {:?}: {error}", dir.join(META))
+        })?;
+        let offline = offline::consumer_reason(&content, &meta);
+        let name = if meta.name.is_empty() { name } else { meta.name.clone() };
+        // The file may have come in a client's archive, and the name decides what is deleted.
+        if !crate::disk::is_file_name(&name) {
+            return Err(format!("    Invalid consumer name in metafile {:?}", dir.join(META)));
+        }
+        Ok(StoredConsumer { name, meta, offline })
+    }
+
+    /// The consumers of the stream in `dir`, or the errors of reading them.
+    pub fn find_consumers(
+        &self,
+        account: &str,
+        stream: &str,
+        dir: &Path,
+    ) -> Vec<Result<StoredConsumer, String>> {
+        let dirs = self.consumer_dirs(dir);
+        dirs.iter().map(|dir| self.find_consumer(account, stream, dir)).collect()
+    }
+
+    /// Completes an interrupted metadata change. `meta.inf` and `meta.sum` are staged, then renamed one after the
+    /// other. If the server was killed in between, the staged file matches the renamed one, and is renamed too. Does
+    /// nothing if the two files match, or if no pair does.
+    fn finish_meta_change(&self, dir: &Path) {
+        let (meta, sum) = (dir.join(META), dir.join(META_SUM));
+        let (staged_meta, staged_sum) = (staging_path(&meta), staging_path(&sum));
+        let fit = |meta: &Path, sum: &Path| {
+            let (Ok(meta), Ok(sum)) = (self.disk.read(meta), self.disk.read(sum)) else {
+                return false;
+            };
+            sum == expected_sum(dir, &meta).as_bytes()
+        };
+        if fit(&meta, &sum) {
+            return;
+        }
+        let staged: &[_] = if fit(&meta, &staged_sum) {
+            &[(&staged_sum, &sum)]
+        } else if fit(&staged_meta, &sum) {
+            &[(&staged_meta, &meta)]
+        } else if fit(&staged_meta, &staged_sum) {
+            &[(&staged_meta, &meta), (&staged_sum, &sum)]
+        } else {
+            return;
+        };
+        // A failure shows when the two files are read.
+        let renamed = staged.iter().try_for_each(|(from, to)| {
+            // The killed server may not have synced the file, and a power loss would leave it empty.
+            self.disk.open(from, crate::disk::OpenMode::ReadWrite)?.sync_data()?;
+            self.disk.rename(from, to)
+        });
+        let _ = renamed.and_then(|()| self.disk.sync_dir(dir));
+    }
+
+    /// The verified content of an asset's `meta.inf`; its key is derived from `name`. A consumer's checksum file must
+    /// exist, but is not compared.
+    pub fn read_meta(
+        &self,
+        account: &str,
+        path: &Path,
+        name: &str,
+        is_stream: bool,
+    ) -> Result<Vec<u8>, String> {
+        let kind = if is_stream { "stream" } else { "consumer" };
+        if is_stream {
+            self.finish_meta_change(path);
+        }
+        let meta_path = path.join(META);
+        let content = self
+            .disk
+            .read(&meta_path)
+            .map_err(|_| format!("  Missing {kind} metafile for {meta_path:?}"))?;
+        let sum_path = path.join(META_SUM);
+        let sum = self
+            .disk
+            .read(&sum_path)
+            .map_err(|_| format!("  Missing {kind} checksum file {sum_path:?}"))?;
+        let expected = expected_sum(path, &content);
+        if is_stream && sum != expected.as_bytes() {
+            return Err(format!(
+                "  Stream metafile {meta_path:?}: checksums do not match {:?} vs {expected:?}",
+                String::from_utf8_lossy(&sum)
+            ));
+        }
+        let key_path = path.join(META_KEY);
+        let Ok(key) = self.disk.read(&key_path) else { return Ok(content) };
+        let Some(encryption) = self.settings.encryption(account) else {
+            return Err(format!("  {kind} metafile is encrypted, but there is no key for it"));
+        };
+        let (key, _) = encryption
+            .open_key_file(name, &key)
+            .map_err(|error| format!("  Error decrypting our {kind} metafile: {error}"))?;
+        key.open(&content)
+            .map_err(|error| format!("  Error decrypting our {kind} metafile: {error}"))
+    }
+}
+
+/// The expected `meta.sum` for a `meta.inf` in `dir`.
+fn expected_sum(dir: &Path, content: &[u8]) -> String {
+    let hashed = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+    NamedHash::new(&hashed).sum(content).iter().map(|b| format!("{b:02x}")).collect()
+}
+
+/// Whether a consumer keeps its state in files; `storage` is that of its stream.
+pub(crate) fn has_files(storage: StorageType, config: &ConsumerConfig) -> bool {
+    !config.direct && !config.mem_storage && storage == StorageType::File
+}
+
+/// Opens the store of a consumer; `storage` is that of its stream.
+pub(crate) fn open_consumer(
+    directory: &Arc<ConsumerDirectory>,
+    storage: StorageType,
+    name: &str,
+    created: DateTime,
+    config: ConsumerConfig,
+) -> StoreResult<ConsumerStore> {
+    if !has_files(storage, &config) {
+        return ConsumerStore::in_memory(name, config);
+    }
+    ConsumerStore::in_files(directory.clone(), name, created, config)
+}
+
+/// Repairs a configuration that earlier versions stored and this one does not accept.
+pub(crate) fn repaired(mut config: StreamConfig) -> StreamConfig {
+    if config.subjects.iter().any(|subject| subject.trim() != subject) {
+        config.subjects = config.subjects.iter().map(|s| s.trim().to_owned()).collect();
+    }
+    if config.mirror.is_some() {
+        config.subjects = [].into();
+        config.duplicate_window = 0;
+    }
+    config
+}

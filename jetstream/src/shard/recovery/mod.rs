@@ -1,0 +1,296 @@
+//! Recovery of stored streams and consumers.
+
+pub(crate) mod files;
+pub(crate) mod inventory;
+pub(crate) mod open;
+pub(crate) mod paths;
+
+use super::assets::offline::{OfflineStream, StoredConsumer};
+use super::scheduler::job::Phase;
+use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
+use super::{Host, Level, Shard, StreamEntry};
+use crate::disk::remove_dir_if_exists;
+use crate::store::error::StoreError;
+use crate::text;
+use crate::util::time::Timestamp;
+use files::{FoundStream, Opened, repaired};
+use open::{OpenedAccount, OpeningClaim};
+use std::path::{Path, PathBuf};
+
+/// Streams whose files are opened together, before the engine takes them over.
+const OPENED_TOGETHER: usize = 256;
+/// Progress is logged after this many streams.
+const PROGRESS: usize = 1_000;
+
+/// Stored streams of an account that do not run yet.
+pub(crate) struct Recovery {
+    /// Their directories with their contents, the next one last.
+    streams: Vec<(PathBuf, Result<FoundStream, String>)>,
+    opened: Opened,
+    /// The stream whose consumers are being recovered.
+    starting: Option<Starting>,
+    /// The streams that were begun, and those of the account on this shard.
+    done: usize,
+    total: usize,
+    _claim: Option<OpeningClaim>,
+}
+
+struct Starting {
+    id: u64,
+    path: PathBuf,
+    consumers: std::vec::IntoIter<StoredConsumer>,
+    messages: u64,
+}
+
+impl Shard {
+    /// Brings back this shard's streams of an account, each with its consumers, and waits for the disk. Streams that
+    /// were opened before are left to [`Shard::recover_account_step`].
+    pub(super) fn recover_account(
+        &mut self,
+        account: &str,
+        before: Option<OpenedAccount>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let (dirs, before) = match before {
+            Some(OpenedAccount { dirs, found, opened, claim }) => {
+                (dirs, Some((found, opened, claim)))
+            }
+            None => (self.files().stream_dirs(account, self.shard), None),
+        };
+        for warning in &dirs.warnings {
+            out.log(Level::Warn, warning);
+        }
+        let total = dirs.paths.len();
+        let recovery = |paths: &[PathBuf], found: Vec<_>, opened, done, _claim| {
+            let streams = paths.iter().cloned().zip(found).rev().collect();
+            Recovery { streams, opened, starting: None, done, total, _claim }
+        };
+        if let Some((found, opened, claim)) = before {
+            if let Some(state) = self.accounts.get_mut(account) {
+                state.recovery =
+                    Some(Box::new(recovery(&dirs.paths, found, opened, 0, Some(claim))));
+            }
+            return;
+        }
+        for (number, paths) in dirs.paths.chunks(OPENED_TOGETHER).enumerate() {
+            let (found, opened) = self.files().open_together(account, paths, now);
+            let mut recovery = recovery(paths, found, opened, number * OPENED_TOGETHER, None);
+            while self.recover_step(account, &mut recovery, now, out) {}
+        }
+    }
+
+    /// Starts a bounded part of the streams and consumers that [`Shard::apply_opened_account`] got. Returns whether
+    /// more are left.
+    pub fn recover_account_step(
+        &mut self,
+        account: &str,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> bool {
+        let recovery = self.accounts.get_mut(account).and_then(|state| state.recovery.take());
+        let Some(mut recovery) = recovery else { return false };
+        let has_more = self.recover_step(account, &mut recovery, now, out);
+        if let Some(state) = self.accounts.get_mut(account) {
+            state.recovery = Some(recovery);
+        }
+        has_more
+    }
+
+    /// Serves an account's requests, now that its streams run on all shards. Before, a new stream could take the name
+    /// or the subjects of a stored one.
+    pub fn end_recovery(&mut self, account: &str) {
+        if let Some(state) = self.accounts.get_mut(account) {
+            state.recovery = None;
+        }
+    }
+
+    /// Starts one stream, or a bounded number of its consumers. False if nothing was left.
+    fn recover_step(
+        &mut self,
+        account: &str,
+        recovery: &mut Recovery,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> bool {
+        if recovery.starting.is_none() {
+            let Some((path, found)) = recovery.streams.pop() else { return false };
+            let opened = &mut recovery.opened;
+            match found
+                .and_then(|found| self.recover_stream(account, path, found, opened, now, out))
+            {
+                Ok(starting) => recovery.starting = starting,
+                Err(text) => out.log(Level::Warn, &text),
+            }
+        }
+        if let Some(starting) = &mut recovery.starting {
+            if !self.change_subjects(starting.id, out) {
+                return true;
+            }
+            for consumer in starting.consumers.by_ref().take(MAX_CONSUMERS_PER_TURN) {
+                let opened = &mut recovery.opened;
+                if let Err(text) = self.recover_consumer(starting.id, consumer, opened, now, out) {
+                    out.log(Level::Warn, &text);
+                }
+            }
+            if starting.consumers.len() > 0 {
+                return true;
+            }
+        }
+        if let Some(Starting { id, path, messages, .. }) = recovery.starting.take() {
+            self.begin_stream(id, now, out);
+            self.finish_batches(id, &path, now, out);
+            self.pump_stream(id, now, out);
+            let label = self.streams.get(&id).map(StreamEntry::label).unwrap_or_default();
+            let messages = text::comma(messages.cast_signed());
+            out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
+        }
+        recovery.done += 1;
+        let (Recovery { done, total, .. }, shard) = (&*recovery, self.shard);
+        if done % PROGRESS == 0 && done < total {
+            let (done, total) = (text::comma(*done as i64), text::comma(*total as i64));
+            let mut text = format!("  Recovered {done} of {total} streams of '{account}'");
+            if shard.count > 1 {
+                text += &format!(" on shard {} of {}", shard.index + 1, shard.count);
+            }
+            out.log(Level::Info, &text);
+        }
+        true
+    }
+
+    /// Adds a stream, suspended until it has its consumers. `None` if it stays offline.
+    fn recover_stream(
+        &mut self,
+        account: &str,
+        path: PathBuf,
+        found: FoundStream,
+        opened: &mut Opened,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Result<Option<Starting>, String> {
+        let FoundStream { meta, offline, consumers: found } = found;
+        if !self.shard.holds(account, &meta.config.name) {
+            let name = &meta.config.name;
+            return Err(format!("  Error recovering {path:?}: it holds the stream '{name}'"));
+        }
+        // Collected in place: fresh memory for thousands of consumers takes milliseconds.
+        let readable =
+            |found: Result<_, String>| found.map_err(|text| out.log(Level::Warn, &text)).ok();
+        let consumers: Vec<StoredConsumer> = found.into_iter().filter_map(readable).collect();
+        let unsupported = consumers.iter().find(|consumer| consumer.offline.is_some());
+        let reason = offline.or_else(|| {
+            let name = &unsupported?.name;
+            Some(format!("stopped - unsupported consumer {name:?}"))
+        });
+        if let Some(reason) = reason {
+            let consumers = consumers.into_iter().map(|c| (c.name, c.offline)).collect();
+            let (config, dir) = (meta.config, path);
+            self.keep_offline(account, OfflineStream { config, reason, dir, consumers }, out);
+            return Ok(None);
+        }
+        let config = repaired(meta.config);
+        let label = format!("'{account} > {}'", config.name);
+        out.log(Level::Info, &format!("  Starting restore for stream {label}"));
+        let store = opened
+            .take_stream(account, &config)
+            .unwrap_or_else(|| self.files().open_store(account, &config, meta.created, now))
+            .map_err(|error| format!("  Error recreating stream {label}: {error}"))?;
+        let (messages, ids) = (store.fast_state().messages, opened.take_ids(account, &config.name));
+        let id =
+            self.add_stream(account, config, meta.created.to_timestamp(), (store, ids), now, out);
+        self.suspend(id, Phase::Starting);
+        if !consumers.is_empty() {
+            let count = consumers.len();
+            out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));
+        }
+        Ok(Some(Starting { id, path, consumers: consumers.into_iter(), messages }))
+    }
+
+    /// Completes the atomic batch that a stream was committing when the server stopped, and drops other ones.
+    pub(super) fn finish_batches(
+        &mut self,
+        id: u64,
+        dir: &Path,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let batches = paths::batches(dir);
+        // A stage that could not be read to its end is kept: the next start may succeed.
+        if self.finish_batch(id, &batches, now, out)
+            && let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &batches)
+        {
+            out.log(Level::Warn, &format!("Could not remove {}: {error}", batches.display()));
+        }
+    }
+
+    /// Starts a stream once its consumers are recovered.
+    pub(super) fn begin_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+        self.release_opened(id, now, out);
+        self.resume(id);
+        if let Some(entry) = self.streams.get_mut(&id) {
+            entry.stream.start(now);
+        }
+        self.mark_dirty(id);
+        self.pump_stream(id, now, out);
+    }
+
+    /// Stores the rest of a batch that was partly stored when the server stopped. Returns whether the staged data can
+    /// be removed.
+    fn finish_batch(
+        &mut self,
+        id: u64,
+        batches: &Path,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> bool {
+        let Some(entry) = self.streams.get_mut(&id) else { return true };
+        let Some((hash, stored)) = entry.stream.unfinished_batch() else { return true };
+        let label = format!("'{} > {}'", entry.account, entry.name);
+        let encryption = self.settings.encryption(&entry.account);
+        let finished = super::assets::update::open_stage(
+            &self.disk,
+            batches,
+            encryption,
+            (self.secrets)(),
+            &hash,
+            now,
+        )
+        .and_then(|mut stage| entry.stream.recover_batch(&mut *stage, stored, now));
+        if let Err(error) = finished {
+            let text = format!("  Error recovering a batch of stream {label}: {error}");
+            out.log(Level::Warn, &text);
+            return false;
+        }
+        true
+    }
+
+    pub(super) fn recover_consumer(
+        &mut self,
+        stream: u64,
+        found: StoredConsumer,
+        opened: &mut Opened,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Result<(), String> {
+        let StoredConsumer { name, meta, .. } = found;
+        // The reference writes no time for some that have no name of their own.
+        let created = if meta.created.is_zero() { now.to_date_time() } else { meta.created };
+        let own = self.streams.get(&stream).and_then(|entry| {
+            opened.take_consumer(&entry.account, &entry.name, &name, &meta.config)
+        });
+        let own = own.map_or_else(|| self.open_stored(stream, &name, created, meta.config), Ok);
+        let restored =
+            own.and_then(|own| self.restore_consumer(stream, &name, own, created, now, out));
+        let Err(error) = restored else { return Ok(()) };
+        let text = format!("    Error restoring consumer '{name}' state: {error}");
+        // Its delivery state is unknown, so remove it: its client must create it again.
+        if matches!(error, StoreError::CorruptState)
+            && let Some(stream) = self.streams.get(&stream)
+        {
+            let path = paths::stream(&self.settings.store_dir, &stream.account, &stream.name);
+            remove_dir_if_exists(self.disk.as_ref(), &paths::consumers(&path).join(&name))
+                .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
+        }
+        Err(text)
+    }
+}

@@ -1,0 +1,531 @@
+//! The calls by which a cluster drives the replicas of consumers on this server.
+//!
+//! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
+
+use crate::config::{AckPolicy, ConsumerConfig, StorageType};
+use crate::consumer::store::ConsumerStore;
+use crate::consumer::store::codec;
+use crate::consumer::store::state::ConsumerState;
+use crate::consumer::{AlwaysInterested, Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
+use crate::shard::assets::consumers::unsubscribe;
+use crate::shard::assets::retention::Release;
+use crate::shard::commit::group_commit::{Job, Owner};
+use crate::shard::commit::pending_replies::PendingReply;
+use crate::shard::recovery::files::open_consumer;
+use crate::shard::scheduler::job::Cost;
+use crate::shard::{ClientId, ConsumerEntry, Handover, Host, Level, Outgoing, Shard, StreamEntry};
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
+use crate::stream::Stream;
+use crate::types::StreamSequence;
+use crate::util::time::{DateTime, Timestamp};
+use bytes::Bytes;
+use std::collections::VecDeque;
+
+/// Uncommitted proposals at which a consumer stops delivering.
+const MAX_UNCOMMITTED: u64 = 16_384;
+/// Acknowledgements that gain nothing by waiting for more: they fill an append entry.
+const FULL_ENTRY: usize = 512;
+/// The status that ends the pull requests of a former leader.
+const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
+
+/// The entries from which a task encodes or decodes a state, and about the bytes of each.
+pub(crate) const LARGE_STATE: usize = 4_096;
+const ENTRY_BYTES: usize = 4;
+
+/// The result of a task that the cluster has asked for.
+pub enum TaskEvent {
+    /// See [`Shard::spawn_encode`].
+    Encoded(u64, Vec<u8>),
+    /// See [`Shard::spawn_state_decoding`].
+    Decoded(u64, DecodedState),
+    /// The consumer with this id could not find its start: see [`Shard::lead_consumer`].
+    NotLed(u64, StoreError),
+    /// Whether the task of [`Shard::save_consumer`] or [`Shard::write_for_stream`] has succeeded.
+    Saved(u64, bool),
+    /// A task has ended that a change of the assignments of this account's stream waits for.
+    Ready(String, String),
+}
+
+/// A consumer's snapshot, decoded.
+pub struct DecodedState {
+    state: StoreResult<ConsumerState>,
+    written: Option<Timestamp>,
+}
+
+impl DecodedState {
+    /// Decodes a snapshot. An error shows when it is restored.
+    pub fn of(encoded: &[u8]) -> DecodedState {
+        DecodedState { state: codec::decode(encoded), written: codec::encoded_at(encoded) }
+    }
+}
+
+/// A consumer leader's proposals, and the effects and answers that wait for their commit.
+#[derive(Default)]
+pub(crate) struct Unsent {
+    /// Proposals that the cluster has not taken yet.
+    proposals: Vec<ConsumerOp>,
+    /// Each with the number of the proposal that it waits for.
+    effects: VecDeque<(u64, ConsumerEffect)>,
+    responses: VecDeque<(u64, PendingReply)>,
+    proposed: u64,
+    committed: u64,
+    /// A pull request has arrived since the followers last got the list of open requests.
+    pub has_new_requests: bool,
+    /// The info of a new consumer before its first delivery, for the response to its creation.
+    pub first_info: Option<Box<ConsumerInfo>>,
+}
+
+impl Unsent {
+    pub fn has_proposals(&self) -> bool {
+        !self.proposals.is_empty() || self.has_new_requests
+    }
+
+    /// Whether the proposals are a few acknowledgements, and no effect or answer waits for their commit.
+    fn can_wait(&self) -> bool {
+        let taken = self.proposed.saturating_sub(self.proposals.len() as u64);
+        (1..FULL_ENTRY).contains(&self.proposals.len())
+            && self.effects.back().is_none_or(|(number, _)| *number <= taken)
+            && self.responses.back().is_none_or(|(number, _)| *number <= taken)
+            && self.proposals.iter().all(|op| matches!(op, ConsumerOp::Acked { .. }))
+    }
+
+    pub fn reply_when_committed(&mut self, response: PendingReply, out: &mut dyn Host) {
+        self.responses.push_back((self.proposed, response));
+        self.send_responses(out);
+    }
+
+    pub fn send_responses(&mut self, out: &mut dyn Host) {
+        while self.responses.front().is_some_and(|(number, _)| *number <= self.committed)
+            && let Some((_, response)) = self.responses.pop_front()
+        {
+            response.send(None, out);
+        }
+    }
+}
+
+impl ConsumerEntry {
+    /// Whether the consumer must not deliver more until its RAFT group has caught up.
+    pub(crate) fn awaits_quorum(&self) -> bool {
+        let is_ahead = |unsent: &Unsent| unsent.proposed > unsent.committed + MAX_UNCOMMITTED;
+        self.unsent.as_deref().is_some_and(is_ahead)
+    }
+
+    /// The consumer's next effect that need not wait for a proposal.
+    pub(crate) fn next_effect(&mut self) -> Option<ConsumerEffect> {
+        // A deleted consumer's last effects do not wait: its group is gone.
+        let unsent = self.unsent.as_mut().filter(|_| !self.consumer.is_closed());
+        let Some(unsent) = unsent else { return self.consumer.poll_effect() };
+        let committed = unsent.committed;
+        if unsent.effects.front().is_some_and(|(number, _)| *number <= committed) {
+            return unsent.effects.pop_front().map(|(_, effect)| effect);
+        }
+        if unsent.effects.is_empty() {
+            unsent.effects.shrink_to(0);
+        }
+        loop {
+            let effect = self.consumer.poll_effect()?;
+            let config = self.consumer.config();
+            let deliveries_wait = config.ack_policy != AckPolicy::None && !config.flow_control;
+            let waits = match effect {
+                ConsumerEffect::Propose(op) => {
+                    unsent.proposed += 1;
+                    unsent.proposals.push(op);
+                    continue;
+                }
+                // The confirmation of an acknowledgement.
+                ConsumerEffect::Send { ref header, .. } if header.is_empty() => true,
+                ConsumerEffect::Deliver(_) | ConsumerEffect::Send { .. } => deliveries_wait,
+                _ => false,
+            };
+            if !waits || unsent.proposed <= committed {
+                return Some(effect);
+            }
+            unsent.effects.push_back((unsent.proposed, effect));
+        }
+    }
+
+    /// The reply subjects of the pull requests that wait, or whose messages wait for a commit.
+    fn open_requests(&self) -> Vec<Bytes> {
+        let mut replies = self.consumer.waiting_requests();
+        if let Some(unsent) = self.unsent.as_ref().filter(|_| !self.consumer.config().is_push()) {
+            replies.extend(unsent.effects.iter().filter_map(|(_, effect)| match effect {
+                ConsumerEffect::Deliver(delivery) => Some(delivery.to.clone()),
+                ConsumerEffect::Send { subject, header, .. } if !header.is_empty() => {
+                    Some(subject.clone())
+                }
+                _ => None,
+            }));
+        }
+        replies.sort_unstable();
+        replies.dedup();
+        replies
+    }
+}
+
+impl Shard {
+    /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds. A new
+    /// consumer that must search for its start sleeps until a task has done so, and reports an error of that with
+    /// [`Shard::take_task_event`].
+    ///
+    /// # Errors
+    /// When reading messages to find the consumer's start fails.
+    pub fn lead_consumer(
+        &mut self,
+        id: u64,
+        leads: bool,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> StoreResult<()> {
+        let Some(stream_entry) = self.streams.of_consumer_mut(id) else { return Ok(()) };
+        let Some(entry) = stream_entry.consumers.get_mut(&id) else { return Ok(()) };
+        entry.handover = Handover::None;
+        if entry.consumer.is_asleep() != leads {
+            return Ok(());
+        }
+        let stream = entry.stream;
+        let is_new = leads && entry.consumer.committed_state().is_none();
+        if is_new && !Consumer::starts_quickly(entry.consumer.config(), stream_entry.stream.store())
+        {
+            entry.handover = Handover::Elected;
+            stream_entry.unstarted.push_back(id);
+            self.lag(stream);
+            return Ok(());
+        }
+        let start = self.successor_of(id, leads, now)?;
+        let consumer = start(self.replica(stream).ok_or(StoreError::Closed)?.store())?;
+        self.replace_consumer(id, consumer, now, out);
+        Ok(())
+    }
+
+    /// Starts a task for the next elected consumer of a stream that must search for its start. Returns whether it did.
+    pub(crate) fn spawn_start(&mut self, stream: u64, now: Timestamp) -> bool {
+        let is_elected = |engine: &Shard, id: u64| {
+            let entry = engine.streams.consumer(id);
+            entry.is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
+        };
+        while let Some(id) = self
+            .streams
+            .get_mut(&stream)
+            .and_then(|stream_entry| stream_entry.unstarted.pop_front())
+        {
+            if !is_elected(self, id) {
+                continue;
+            }
+            let start = self.successor_of(id, true, now);
+            let search = move |store: &mut dyn Store| start?(store);
+            return self.lend_to_catch_up(
+                Cost::Grows,
+                stream,
+                search,
+                move |engine, made, now, out| {
+                    let led = match made {
+                        _ if !is_elected(engine, id) => Ok(()),
+                        // Another leader has chosen the start meanwhile.
+                        _ if engine.knows_consumer(id) => engine.lead_consumer(id, true, now, out),
+                        made => {
+                            made.map(|consumer| engine.replace_consumer(id, consumer, now, out))
+                        }
+                    };
+                    if let Err(error) = led {
+                        engine.for_cluster.tasks.push_back(TaskEvent::NotLed(id, error));
+                    }
+                },
+            );
+        }
+        false
+    }
+
+    /// Returns the function that creates a replica anew, as leader or follower, from its committed state.
+    fn successor_of(
+        &mut self,
+        id: u64,
+        leads: bool,
+        now: Timestamp,
+    ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
+        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
+        let state = entry.consumer.committed_state().cloned();
+        let encoded = entry.consumer.replace_encoded(None);
+        let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
+        let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
+        let mut store = ConsumerStore::in_memory(&name, config)?;
+        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
+        (found.recovering, found.asleep) = (state.is_some(), !leads);
+        if let Some(state) = state.clone().filter(|_| leads) {
+            store.force_update(state, now)?;
+        }
+        Ok(move |messages: &mut dyn Store| {
+            let mut consumer = found.start(messages, store, &AlwaysInterested)?;
+            consumer.replicate(state, !leads)?;
+            consumer.replace_encoded(encoded);
+            Ok(consumer)
+        })
+    }
+
+    /// Puts the result of [`Shard::successor_of`] in place.
+    fn replace_consumer(
+        &mut self,
+        id: u64,
+        mut consumer: Consumer,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let Some(stream_entry) = self.streams.of_consumer_mut(id) else { return };
+        let account = stream_entry.account.clone();
+        let Some(entry) = stream_entry.consumers.get_mut(&id) else { return };
+        let (leads, is_new) = (!consumer.is_asleep(), consumer.committed_state().is_none());
+        let requests = entry.open_requests();
+        consumer.inherit_activity(&entry.consumer);
+        let former = std::mem::replace(&mut entry.consumer, consumer);
+        entry.handover = Handover::None;
+        entry.unsent = leads.then(Box::default);
+        if former.store().state().is_ok_and(|state| state.entries() > LARGE_STATE) {
+            self.spawn_free(&account, former);
+        }
+        self.end_requests(id, &requests, out);
+        if leads {
+            let first_info = is_new.then(|| self.consumer_info(id, true, now, out)).flatten();
+            if let Some(unsent) =
+                self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut())
+            {
+                unsent.first_info = first_info.map(Box::new);
+            }
+            self.subscribe_consumer(id, out);
+            self.watch_delivery(id, now, out);
+        } else {
+            unsubscribe(id, &account, out);
+        }
+        self.pump_consumer(id, now, out);
+    }
+
+    /// Tells the clients of pull requests that a former leader held to ask again.
+    pub fn end_requests(&self, id: u64, replies: &[Bytes], out: &mut dyn Host) {
+        let Some(entry) = self.streams.consumer(id) else { return };
+        let Some(stream) = self.streams.get(&entry.stream) else { return };
+        for reply in replies {
+            let status = Outgoing { header: LEADERSHIP_CHANGE, ..Outgoing::plain(reply, b"") };
+            out.send(&stream.account, ClientId(entry.stream), status);
+        }
+    }
+
+    /// The operations that a consumer's leader proposes. The cluster must propose all, or end the leadership.
+    pub fn take_consumer_proposals(&mut self, id: u64) -> Vec<ConsumerOp> {
+        let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
+        unsent.map(|unsent| std::mem::take(&mut unsent.proposals)).unwrap_or_default()
+    }
+
+    /// Whether no client would notice if a consumer's proposals were committed a little later. Those that remove
+    /// messages from the stream are noticed.
+    pub fn proposals_can_wait(&self, id: u64) -> bool {
+        self.streams.consumer(id).is_some_and(|entry| {
+            entry.unsent.as_deref().is_some_and(Unsent::can_wait)
+                && self.stream(entry.stream).is_some_and(|stream| !stream.removes_acknowledged())
+        })
+    }
+
+    /// Whether a pull request has arrived for a consumer since the last call.
+    pub fn take_new_requests(&mut self, id: u64) -> bool {
+        let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
+        unsent.is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
+    }
+
+    /// The reply subjects of the pull requests that a consumer has not finished.
+    pub fn open_requests(&self, id: u64) -> Vec<Bytes> {
+        self.streams.consumer(id).map(|entry| entry.open_requests()).unwrap_or_default()
+    }
+
+    /// The name, creation time and configuration of a stream's consumers, except those of mirrors and sources.
+    pub fn running_consumers(&self, stream: u64) -> Vec<(String, DateTime, ConsumerConfig)> {
+        let public = self.streams.get(&stream).into_iter().flat_map(StreamEntry::public_consumers);
+        public
+            .map(|found| (found.name().to_owned(), found.created(), found.config().clone()))
+            .collect()
+    }
+
+    /// Writes a replica's configuration to its directory, if its stream has interest or work-queue retention. This
+    /// server reads the configuration from the meta group. But a reference server that takes over the directory reads
+    /// it there before it hears from that group, and would empty an interest stream that seems to have no consumers.
+    pub(crate) fn store_replica_config(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+        let Some(stream) = self.stream_of_consumer(id) else { return };
+        let is_needed = |found: &Stream| {
+            found.removes_acknowledged() && found.config().storage == StorageType::File
+        };
+        if !self.stream(stream).is_some_and(is_needed) {
+            return;
+        }
+        let Some((directory, entry)) =
+            self.consumer_directory(stream).zip(self.streams.consumer(id))
+        else {
+            return;
+        };
+        let (consumer, config) = (&entry.consumer, entry.consumer.config());
+        let files = open_consumer(
+            &directory,
+            StorageType::File,
+            consumer.name(),
+            consumer.created(),
+            config.clone(),
+        );
+        let write = files.and_then(|mut files| {
+            files.update_config(config.clone())?;
+            Ok(files.start_stop(now))
+        });
+        match write {
+            Ok(write) => {
+                // No reply waits for this write.
+                let owner = Owner::Shard(self.next_id());
+                if let Some((stream_entry, write)) = self.streams.get_mut(&stream).zip(write) {
+                    stream_entry.saving.record_write(id, &write);
+                    self.jobs.push_back(Job::disk(owner, write));
+                }
+            }
+            Err(error) => out.log(
+                Level::Warn,
+                &format!("Could not write consumer '{}': {error}", consumer.name()),
+            ),
+        }
+    }
+
+    /// The stream of a consumer.
+    pub fn stream_of_consumer(&self, id: u64) -> Option<u64> {
+        self.streams.consumer(id).map(|entry| entry.stream)
+    }
+
+    /// Applies the operations of a committed entry to a consumer.
+    pub fn apply_to_consumer(
+        &mut self,
+        id: u64,
+        ops: &[ConsumerOp],
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let Some(entry) = self.streams.consumer_mut(id) else { return };
+        let (mut acknowledged, mut moved) = (Vec::new(), false);
+        for op in ops {
+            acknowledged.extend(entry.consumer.apply_committed(op, now));
+            entry.consumer.record_activity(op, now);
+            moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
+            // A follower that runs the reference may forward the end of a pull request.
+            let is_own = !matches!(op, ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_));
+            if let Some(unsent) = entry.unsent.as_mut().filter(|_| is_own) {
+                unsent.committed += 1;
+            }
+        }
+        let stream = entry.stream;
+        if moved {
+            self.review_for_consumer(id);
+        }
+        // Every replica applies the acknowledgement; the stream's leader proposes the removal.
+        if self.leads_stream(stream) {
+            let runs = acknowledged.chunk_by(|before, after| before.next() == *after);
+            let mut runs = runs.filter_map(|run| Some((*run.first()?, *run.last()?)));
+            // An acknowledgement of policy `all` may cover many runs.
+            for (first, last) in runs.by_ref().take(ops.len()) {
+                self.release_acked(stream, first, last, now, out);
+            }
+            runs.for_each(|(first, last)| self.release_later(stream, Release::acked(first, last)));
+        }
+        self.pump_consumer(id, now, out);
+    }
+
+    /// Requests a stream review after a consumer has skipped messages without acknowledging each of them.
+    fn review_for_consumer(&mut self, id: u64) {
+        let Some(entry) = self.streams.consumer(id) else { return };
+        let delivered = entry.consumer.committed_state().map(|state| state.delivered.stream);
+        if let Some(stream) = self.streams.of_consumer_mut(id) {
+            stream.stream.request_review(StreamSequence::ZERO, delivered.unwrap_or_default());
+        }
+    }
+
+    /// The account, the stream and the name of a consumer.
+    pub fn place_of_consumer(&self, id: u64) -> Option<(String, String, String)> {
+        let entry = self.streams.consumer(id)?;
+        let stream = self.streams.get(&entry.stream)?;
+        Some((stream.account.clone(), stream.name.clone(), entry.consumer.name().to_owned()))
+    }
+
+    /// Whether a consumer's start has been committed.
+    pub fn knows_consumer(&self, id: u64) -> bool {
+        self.streams.consumer(id).is_some_and(|entry| entry.consumer.committed_state().is_some())
+    }
+
+    /// Whether a consumer keeps order per key, and has pending messages that the local replica of
+    /// its stream has not reached.
+    pub fn lacks_pending_subjects(&self, id: u64) -> bool {
+        let Some(entry) = self.streams.consumer(id) else { return false };
+        let pending = entry.consumer.committed_state().and_then(|it| it.pending.last_key_value());
+        entry.consumer.config().max_ack_pending_per_subject().is_some()
+            && pending.map(|(last, _)| *last) > self.stream(entry.stream).map(Stream::last_sequence)
+    }
+
+    /// A consumer's committed state, for a snapshot.
+    pub fn state_of_consumer(&mut self, id: u64, now: Timestamp) -> Option<Bytes> {
+        let consumer = &mut self.streams.consumer_mut(id)?.consumer;
+        let ready = consumer.replace_encoded(None).and_then(|encoded| encoded.get().cloned());
+        // An empty state would be mistaken for one that starts at the first message.
+        ready.or_else(|| consumer.committed_state().map(|state| codec::encode(state, now).into()))
+    }
+
+    /// Starts a task that does what [`Shard::state_of_consumer`] does, if the state is large. Returns whether it did;
+    /// [`TaskEvent::Encoded`] then follows with `mark`.
+    pub fn spawn_state_encoding(&mut self, id: u64, mark: u64, now: Timestamp) -> bool {
+        let state = self.streams.consumer(id).and_then(|entry| entry.consumer.committed_state());
+        let state = state.filter(|state| state.entries() > LARGE_STATE).cloned();
+        let Some((state, (account, ..))) =
+            state.and_then(|state| Some((state, self.place_of_consumer(id)?)))
+        else {
+            return false;
+        };
+        self.spawn_encode(account, mark, move || codec::encode(&state, now));
+        true
+    }
+
+    /// Starts a task that encodes a snapshot; [`TaskEvent::Encoded`] follows with `mark`.
+    pub fn spawn_encode(
+        &mut self,
+        account: String,
+        mark: u64,
+        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
+    ) {
+        self.compute(account, encode, move |engine, encoded| {
+            engine.for_cluster.tasks.push_back(TaskEvent::Encoded(mark, encoded));
+        });
+    }
+
+    /// Starts a task that decodes a consumer's snapshot, if that is large. Returns whether it did;
+    /// [`TaskEvent::Decoded`] then follows with `mark`.
+    pub fn spawn_state_decoding(&mut self, id: u64, mark: u64, encoded: &Bytes) -> bool {
+        let place =
+            self.place_of_consumer(id).filter(|_| encoded.len() > LARGE_STATE * ENTRY_BYTES);
+        let (Some((account, ..)), encoded) = (place, encoded.clone()) else { return false };
+        self.compute(
+            account,
+            move || DecodedState::of(&encoded),
+            move |engine, decoded| {
+                engine.for_cluster.tasks.push_back(TaskEvent::Decoded(mark, decoded));
+            },
+        );
+        true
+    }
+
+    /// The next result of a task that the cluster has asked for.
+    pub fn take_task_event(&mut self) -> Option<TaskEvent> {
+        self.for_cluster.tasks.pop_front()
+    }
+
+    /// Restores a consumer's state from a snapshot.
+    ///
+    /// # Errors
+    /// When it could not be read, or contradicts itself.
+    pub fn restore_consumer_state(
+        &mut self,
+        id: u64,
+        decoded: DecodedState,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
+        entry.consumer.restore_snapshot(decoded.state?, decoded.written, now)?;
+        self.review_for_consumer(id);
+        Ok(())
+    }
+}

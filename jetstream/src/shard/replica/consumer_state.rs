@@ -1,0 +1,218 @@
+//! Writing a replicated consumer's state to its own files, when the consumer gains or loses its RAFT log.
+//!
+//! A task does that. Nothing else may change the files meanwhile, so the cluster changes neither the consumer nor its
+//! stream while it [`is_saving`](Shard::is_saving).
+
+use super::consumer::LARGE_STATE;
+use crate::consumer::store::{ConsumerStore, codec};
+use crate::consumer::{AlwaysInterested, Consumer};
+use crate::disk::DiskJob;
+use crate::shard::assets::consumers::unsubscribe;
+use crate::shard::recovery::files::open_consumer;
+use crate::shard::scheduler::job::Cost;
+use crate::shard::{Handover, Host, Shard, TaskEvent};
+use crate::store::error::{StoreError, StoreResult};
+use crate::util::time::Timestamp;
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock, Weak};
+
+/// The maximum number of tasks of [`Shard::save_consumer`] for one stream. A state that waited for long would be stale.
+const MAX_SAVING: usize = 2;
+
+/// The work on the files of a stream's replicated consumers.
+#[derive(Default)]
+pub(crate) struct StateWrites {
+    /// The consumers whose tasks have not ended.
+    tasks: Vec<u64>,
+    /// The consumer whose conversion has had its task, with its reopened files.
+    result: Option<Box<(u64, StoreResult<ConsumerStore>)>>,
+    /// Jobs that write configurations, by consumer. A task must come after them.
+    writes: VecDeque<(u64, Weak<DiskJob>)>,
+}
+
+impl StateWrites {
+    pub fn record_write(&mut self, consumer: u64, job: &Arc<DiskJob>) {
+        while self.writes.front().is_some_and(|(_, job)| job.strong_count() == 0) {
+            self.writes.pop_front();
+        }
+        self.writes.push_back((consumer, Arc::downgrade(job)));
+    }
+
+    pub fn forget_result(&mut self) {
+        self.result = None;
+    }
+}
+
+impl Shard {
+    /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
+    pub fn is_saving(&self, id: u64) -> bool {
+        let stream = self.stream_of_consumer(id).unwrap_or(id);
+        let tasks = self.streams.get(&stream).map(|entry| &entry.saving.tasks);
+        tasks.into_iter().flatten().any(|consumer| *consumer == id || stream == id)
+    }
+
+    /// Starts a task that writes the state of a replica to the consumer's own files, and then runs
+    /// `after_write`; [`TaskEvent::Saved`] follows with `mark`. False while enough such tasks run.
+    pub fn save_consumer(
+        &mut self,
+        id: u64,
+        mark: u64,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+        now: Timestamp,
+    ) -> bool {
+        let notify = move |engine: &mut Shard, saved: StoreResult<_>, _: &mut dyn Host| {
+            engine.for_cluster.tasks.push_back(TaskEvent::Saved(mark, saved.is_ok()));
+        };
+        let entry = self.streams.of_consumer_mut(id);
+        entry.is_some_and(|entry| entry.saving.tasks.len() < MAX_SAVING)
+            && !self.is_saving(id)
+            && self.start_saving(id, None, after_write, now, notify).is_ok()
+    }
+
+    /// Starts a task that stops `former`, writes the committed state of a replica, and opens the files again.
+    fn start_saving(
+        &mut self,
+        id: u64,
+        former: Option<Consumer>,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+        now: Timestamp,
+        then: impl FnOnce(&mut Shard, StoreResult<ConsumerStore>, &mut dyn Host) + Send + 'static,
+    ) -> StoreResult<()> {
+        let stream = self.stream_of_consumer(id).ok_or(StoreError::Closed)?;
+        let directory = self.consumer_directory(stream).ok_or(StoreError::Closed)?;
+        let entry = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
+        let consumer = &mut entry.consumers.get_mut(&id).ok_or(StoreError::Closed)?.consumer;
+        let (name, config) = (consumer.name().to_owned(), consumer.config().clone());
+        let (created, state) = (consumer.created(), consumer.committed_state().cloned());
+        let is_large = state.as_ref().is_some_and(|state| state.entries() > LARGE_STATE);
+        // The state of a consumer that gains its replicas will be the first entry of their log.
+        let first_entry = (is_large && former.is_some()).then(|| Arc::new(OnceLock::new()));
+        consumer.replace_encoded(first_entry.clone());
+        let storage = entry.stream.config().storage;
+        let writes = entry.saving.writes.iter().filter(|(consumer, _)| *consumer == id);
+        let writes: Vec<_> = writes.filter_map(|(_, job)| job.upgrade()).collect();
+        let save = move || {
+            // What fails here is written again below.
+            for job in writes.into_iter().chain(former.and_then(|mut it| it.start_stop(now))) {
+                let _ = job.run();
+            }
+            let open = || open_consumer(&directory, storage, &name, created, config.clone());
+            let mut store = open()?;
+            store.update_config(config.clone())?;
+            if let Some(state) = state {
+                if let Some(first_entry) = first_entry {
+                    first_entry.get_or_init(|| codec::encode(&state, now).into());
+                }
+                store.force_update(state, now)?;
+            }
+            if !store.is_in_files() {
+                return Ok(store);
+            }
+            store.stop(now)?;
+            after_write()?;
+            open()
+        };
+        entry.saving.tasks.push(id);
+        let (account, cost) =
+            (entry.account.clone(), if is_large { Cost::Grows } else { Cost::Waits });
+        self.run_at(cost, account, save, move |engine, saved, out| {
+            if let Some(entry) = engine.streams.get_mut(&stream) {
+                entry.saving.tasks.retain(|consumer| *consumer != id);
+            }
+            then(engine, saved, out);
+        });
+        Ok(())
+    }
+
+    /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated consumer. It keeps its
+    /// state; clients with pull requests are told to ask again. Returns whether that is done and durable. If not, the
+    /// call must be repeated once it is not [saving](Shard::is_saving). The task runs `after_write`
+    /// once the files have the state.
+    ///
+    /// # Errors
+    /// When its files cannot be read or written.
+    pub fn convert_consumer(
+        &mut self,
+        id: u64,
+        is_replica: bool,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> StoreResult<bool> {
+        if self.streams.consumer(id).is_some_and(|entry| entry.unsent.is_some()) {
+            self.lead_consumer(id, false, now, out)?;
+        }
+        let stream_entry = self.streams.of_consumer_mut(id).ok_or(StoreError::Closed)?;
+        let entry = stream_entry.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        let (stream, is_asleep) = (entry.stream, entry.consumer.is_asleep());
+        if let Some(result) = stream_entry.saving.result.take_if(|result| result.0 == id) {
+            let store = result.1?;
+            entry.handover = Handover::None;
+            if is_replica {
+                self.spawn_free_for_stream(stream, store);
+            } else {
+                let former = self.restart_consumer(id, store, false, now, out)?;
+                self.spawn_free_for_stream(stream, former);
+            }
+            return Ok(true);
+        }
+        if is_asleep == is_replica && entry.handover != Handover::Unsaved {
+            return Ok(true);
+        }
+        let responses = std::mem::take(&mut entry.responses);
+        let mut former = None;
+        if !is_asleep {
+            let consumer = &entry.consumer;
+            let store = ConsumerStore::in_memory(consumer.name(), consumer.config().clone())?;
+            entry.handover = Handover::Unsaved;
+            former = Some(self.restart_consumer(id, store, true, now, out)?);
+        }
+        self.start_saving(id, former, after_write, now, move |engine, saved, out| {
+            let failed = saved.as_ref().err().map(ToString::to_string);
+            engine.release(responses, failed.as_deref(), out);
+            if let Some(stream_entry) = engine.streams.get_mut(&stream) {
+                stream_entry.saving.result = Some(Box::new((id, saved)));
+            }
+            engine.notify_ready(stream);
+        })?;
+        Ok(false)
+    }
+
+    /// Replaces a consumer with one on `store`, and returns the former. A replica takes over the former's state.
+    fn restart_consumer(
+        &mut self,
+        id: u64,
+        store: ConsumerStore,
+        is_replica: bool,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> StoreResult<Consumer> {
+        let entry = self.streams.consumer(id).ok_or(StoreError::Closed)?;
+        let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
+        let (created, requests) = (entry.consumer.created(), entry.consumer.waiting_requests());
+        let state = is_replica.then(|| entry.consumer.store().state().cloned()).transpose()?;
+        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
+        (found.recovering, found.asleep) = (store.has_state(), is_replica);
+        let stream_entry = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
+        let mut consumer = found.start(stream_entry.stream.store(), store, &AlwaysInterested)?;
+        state.map_or(Ok(()), |state| consumer.restore_agreement(state))?;
+        let entry = stream_entry.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        let former = std::mem::replace(&mut entry.consumer, consumer);
+        if is_replica {
+            unsubscribe(id, &stream_entry.account, out);
+            self.end_requests(id, &requests, out);
+        } else {
+            self.subscribe_consumer(id, out);
+            self.watch_delivery(id, now, out);
+        }
+        self.pump_consumer(id, now, out);
+        Ok(former)
+    }
+
+    /// Has another thread drop what may hold a large state.
+    fn spawn_free_for_stream(&mut self, stream: u64, value: impl Send + 'static) {
+        if let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) {
+            self.spawn_free(&account, value);
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! How JetStream is configured on this server.
+
+use crate::consumer::AckFormat;
+use crate::store::file::encryption::{Cipher, EncryptionConfig};
+use crate::stream::context::BatchLimits;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// When a publish is acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Commit {
+    /// Once it survives a power loss.
+    #[default]
+    Durable,
+    /// Once the operating system has it. Stored data is synced after this interval.
+    Lazy(Duration),
+}
+
+/// The operator's keys for files at rest.
+#[derive(Clone)]
+pub struct Keys {
+    /// The key.
+    pub current: String,
+    /// The key that was in use before, or empty.
+    pub previous: String,
+    /// The cipher of new files.
+    pub cipher: Cipher,
+}
+
+impl std::fmt::Debug for Keys {
+    /// Without the keys.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Keys").field("cipher", &self.cipher).finish_non_exhaustive()
+    }
+}
+
+/// The settings of the server.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The directory of all accounts, which ends in `jetstream`.
+    pub store_dir: PathBuf,
+    /// Bytes streams may hold in memory.
+    pub max_memory: i64,
+    /// Bytes streams may hold in files.
+    pub max_store: i64,
+    /// The domain, if there is one.
+    pub domain: Option<String>,
+    /// Whether requests with unknown fields are refused.
+    pub strict: bool,
+    /// When a publish is acknowledged.
+    pub commit: Commit,
+    /// Encryption at rest.
+    pub keys: Option<Keys>,
+    /// The server's name.
+    pub server_name: String,
+    /// The server's id.
+    pub server_id: String,
+    /// The cluster's name, or empty.
+    pub cluster: String,
+    /// The system account, if this server is in a JetStream cluster. API requests arrive and are answered in that
+    /// account, and stored streams are recovered only when the cluster says so.
+    pub clustered: Option<Arc<str>>,
+    /// The largest payload a client may publish.
+    pub max_payload: u64,
+    /// Bytes that may wait for a client.
+    pub max_pending: u64,
+    /// Longest time for which message ids are remembered, in nanoseconds; 0 for any.
+    pub max_duplicate_window: i64,
+    /// Messages delivered and not acknowledged, of one consumer; 0 or less for any.
+    pub max_ack_pending: i64,
+    /// Messages of one pull request; 0 or less for any.
+    pub max_request_batch: i64,
+    /// The consumer limit of a stream for which neither it nor its account sets one; no limit if zero or less.
+    pub default_max_consumers: i64,
+    /// Messages of one stream that may wait to be taken in; 0 for any number.
+    pub max_buffered_messages: u64,
+    /// Their bytes; 0 for any number.
+    pub max_buffered_bytes: u64,
+    /// Requests that change something and may wait to be served; 0 for any number.
+    pub request_queue_limit: u64,
+    /// The same for info and list requests.
+    pub info_queue_limit: u64,
+    /// Bounds on batches.
+    pub batches: BatchLimits,
+    /// Whether backups are in the form of servers before 2.15.
+    pub tar_backups: bool,
+    /// The form of acknowledgement subjects.
+    pub ack_format: AckFormat,
+    /// `js_snapshot_sources`: snapshots of replicated streams include each source's position. Servers before 2.15
+    /// refuse such a snapshot.
+    pub snapshot_sources: bool,
+}
+
+impl Settings {
+    /// A standalone server that stores everything in `store_dir`, with these byte limits for memory and files, and no
+    /// other limits than the protocol's.
+    pub fn new(store_dir: impl Into<PathBuf>, max_memory: i64, max_store: i64) -> Settings {
+        Settings {
+            store_dir: store_dir.into(),
+            max_memory,
+            max_store,
+            domain: None,
+            strict: true,
+            commit: Commit::Durable,
+            keys: None,
+            server_name: "server".to_owned(),
+            server_id: "ID".to_owned(),
+            cluster: String::new(),
+            clustered: None,
+            max_payload: 1 << 20,
+            max_pending: 64 << 20,
+            max_duplicate_window: 0,
+            max_ack_pending: 0,
+            max_request_batch: 0,
+            default_max_consumers: 0,
+            max_buffered_messages: 0,
+            max_buffered_bytes: 0,
+            request_queue_limit: 0,
+            info_queue_limit: 0,
+            batches: BatchLimits::default(),
+            tar_backups: false,
+            ack_format: AckFormat::V1,
+            snapshot_sources: false,
+        }
+    }
+
+    /// The account in which an account's requests are answered.
+    pub(super) fn replies_in<'a>(&'a self, account: &'a str) -> &'a str {
+        self.clustered.as_deref().unwrap_or(account)
+    }
+
+    /// How the files of an account are encrypted, if they are.
+    pub fn encryption(&self, account: &str) -> Option<EncryptionConfig> {
+        let keys = self.keys.as_ref()?;
+        let config = EncryptionConfig::new(&keys.current, account, keys.cipher);
+        Some(if keys.previous.is_empty() {
+            config
+        } else {
+            config.with_previous_key(&keys.previous)
+        })
+    }
+}

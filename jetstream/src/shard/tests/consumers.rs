@@ -1,0 +1,619 @@
+//! Consumers through the API and across restarts.
+
+use super::*;
+
+impl Bench {
+    /// A request to create or update a consumer, with the configuration's fields as they are.
+    fn consumer_action(&mut self, stream: &str, name: &str, action: &str, config: &str) -> Value {
+        let body =
+            format!(r#"{{"stream_name":"{stream}","action":"{action}","config":{{{config}}}}}"#);
+        self.api(&format!("CONSUMER.CREATE.{stream}.{name}"), &body)
+    }
+
+    fn consumer_info(&mut self, stream: &str, name: &str) -> Value {
+        self.api(&format!("CONSUMER.INFO.{stream}.{name}"), "")
+    }
+
+    /// Somebody subscribes to a deliver subject.
+    fn listen(&mut self, subject: &str) {
+        self.world.listeners.push(subject.to_owned());
+        self.interest_changed(subject, true);
+    }
+
+    /// Nobody is subscribed to it any more.
+    fn leave(&mut self, subject: &str) {
+        self.world.listeners.retain(|listener| listener != subject);
+        self.interest_changed(subject, false);
+    }
+
+    fn interest_changed(&mut self, subject: &str, active: bool) {
+        let watching = |(id, (watched, _)): (&u64, &(String, Option<String>))| {
+            (watched == subject).then_some(*id)
+        };
+        let consumers: Vec<u64> = self.world.watched.iter().filter_map(watching).collect();
+        for consumer in consumers {
+            self.engine.interest_changed(consumer, active, self.now, &mut self.world);
+        }
+        self.settle();
+    }
+
+    /// Takes what was delivered to a subject since the last time: payloads and ack subjects.
+    fn delivered(&mut self, subject: &str) -> Vec<(String, String)> {
+        let is_mine = |to: &str| to == subject;
+        let mine = self.world.sent.iter().filter(|(to, ..)| is_mine(to));
+        let found = mine
+            .map(|(_, reply, _, body)| (String::from_utf8_lossy(body).into_owned(), reply.clone()))
+            .collect();
+        self.world.sent.retain(|(to, ..)| !is_mine(to));
+        found
+    }
+
+    fn payloads(&mut self, subject: &str) -> Vec<String> {
+        self.delivered(subject).into_iter().map(|(payload, _)| payload).collect()
+    }
+
+    fn ack(&mut self, reply: &str) {
+        self.publish_in("$G", reply, "", "", "+ACK");
+        self.settle();
+    }
+
+    /// Stops the engine and starts another on the same disk.
+    fn restarted(mut self, disk: &Arc<SimDisk>) -> Bench {
+        self.engine.stop(self.now, &mut self.world);
+        let listeners = std::mem::take(&mut self.world.listeners);
+        let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
+        let mut bench = Bench::started(disk.clone(), settings(), &accounts, self.now);
+        for listener in listeners {
+            bench.listen(&listener);
+        }
+        bench
+    }
+}
+
+#[test]
+fn create_and_update_mean_what_they_say() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","subjects":["one","two"]"#);
+    let both = r#""durable_name":"d","ack_policy":"explicit","filter_subjects":["one","two"]"#;
+    let one = r#""durable_name":"d","ack_policy":"explicit","filter_subjects":["one"]"#;
+    for (name, action, config, expected) in [
+        ("d", "update", both, 10149),
+        ("d", "create", both, 0),
+        ("d", "create", both, 0),
+        ("d", "create", one, 10148),
+        ("d", "update", one, 0),
+        ("d", "", both, 0),
+        ("new", "update", r#""durable_name":"new","ack_policy":"explicit""#, 10149),
+        ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 0),
+        // An ephemeral one of the same configuration exists as well.
+        ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 10148),
+        ("e", "unknown", r#""name":"e","ack_policy":"explicit""#, 10025),
+    ] {
+        let response = bench.consumer_action("S", name, action, config);
+        assert_eq!(code(&response), expected, "{action} {config}: {response}");
+    }
+}
+
+#[test]
+fn consumers_of_a_work_queue_share_no_subject() {
+    let mut bench = Bench::new();
+    let subjects = r#","retention":"workqueue","subjects":["one","two","three","four","five.>"]"#;
+    bench.create("S", subjects);
+    let mut act = |name: &str, action: &str, filters: &str| {
+        let config = format!(
+            r#""durable_name":"{name}","ack_policy":"explicit","filter_subjects":[{filters}]"#
+        );
+        code(&bench.consumer_action("S", name, action, &config))
+    };
+    assert_eq!(act("c1", "create", r#""one","two""#), 0);
+    assert_eq!(act("c2", "create", r#""three","four""#), 0);
+    assert_eq!(act("c3", "create", r#""five.*""#), 0);
+    assert_eq!(act("c1", "update", r#""one""#), 0);
+    assert_eq!(act("c2", "update", r#""three","four","two""#), 0, "nobody else's any more");
+    assert_eq!(act("c4", "create", r#""one","two","three","four""#), 10100);
+    assert_eq!(act("c3", "update", r#""one","two","three","four""#), 10100);
+    assert_eq!(act("c5", "create", r#""five.a""#), 10100, "within what another takes");
+    assert_eq!(act("c5", "create", r#""five.>""#), 10100, "around what another takes");
+    assert_eq!(act("c5", "create", r#""five.a.*""#), 0);
+}
+
+#[test]
+fn push_consumers_of_a_stream_are_checked() {
+    let mut bench = Bench::new();
+    bench.create("W", r#","retention":"workqueue","subjects":["foo","bar"]"#);
+    let mut code_of = |config: &str| code(&bench.consumer_action("W", "c", "", config));
+    assert_eq!(code_of(r#""durable_name":"c""#), 10084, "explicit acknowledgement");
+    for subject in ["foo.*", "*"] {
+        let config = format!(r#""durable_name":"c","deliver_subject":"{subject}""#);
+        assert_eq!(code_of(&config), 10079, "{subject}");
+    }
+    for subject in ["foo", "bar"] {
+        let config =
+            format!(r#""durable_name":"c","ack_policy":"explicit","deliver_subject":"{subject}""#);
+        assert_eq!(code_of(&config), 10081, "{subject}");
+    }
+    let push = r#""durable_name":"c","ack_policy":"explicit","deliver_subject":"a""#;
+    let time = r#""opt_start_time":"2024-01-01T00:00:00Z""#;
+    assert_eq!(code_of(&format!(r#"{push},"opt_start_seq":1,{time}"#)), 10094);
+    assert_eq!(code_of(&format!("{push},{time}")), 10094);
+    assert_eq!(code_of(&format!(r#"{push},"max_waiting":100"#)), 10080);
+    assert_eq!(code_of(push), 0);
+    assert_eq!(code_of(push), 0, "the same again");
+    // Nobody listens there, so it may deliver elsewhere.
+    assert_eq!(code_of(&push.replace(r#""a""#, r#""d.d.d""#)), 0);
+    assert_eq!(bench.consumer_info("W", "c")["config"]["deliver_subject"], "d.d.d");
+}
+
+#[test]
+fn names_and_descriptions_are_bounded() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","description":"foo asset""#);
+    let created = bench.consumer("S", "c", r#","description":"analytics""#);
+    assert_eq!(created["config"]["description"], "analytics");
+    assert_eq!(bench.api("STREAM.INFO.S", "")["config"]["description"], "foo asset");
+    let long = "x".repeat(4097);
+    assert_eq!(code(&bench.create("T", &format!(r#","description":"{long}""#))), 10052);
+    assert_eq!(code(&bench.consumer("S", "d", &format!(r#","description":"{long}""#))), 10107);
+    for name in ["usr/bin", r"Documents\\readme"] {
+        let wire = name.replace(r"\\", r"\");
+        let body = format!(r#"{{"name":"{name}"}}"#);
+        assert_eq!(code(&bench.api(&format!("STREAM.CREATE.{wire}"), &body)), 10128, "{name}");
+        let body = format!(
+            r#"{{"stream_name":"S","config":{{"durable_name":"{name}","ack_policy":"explicit"}}}}"#
+        );
+        let call = format!("CONSUMER.DURABLE.CREATE.S.{wire}");
+        assert_eq!(code(&bench.api(&call, &body)), 10127, "{name}");
+    }
+}
+
+#[test]
+fn consumers_take_limits_from_their_stream() {
+    let mut bench = Bench::new();
+    let limits = r#","consumer_limits":{"max_ack_pending":15,"inactive_threshold":1000000000}"#;
+    bench.create("S", limits);
+    let config = bench.consumer("S", "c", "")["config"].clone();
+    assert_eq!(
+        (&config["max_ack_pending"], &config["inactive_threshold"]),
+        (&Value::from(15), &Value::from(1_000_000_000))
+    );
+    assert_eq!(code(&bench.consumer("S", "d", r#","max_ack_pending":30"#)), 10121);
+    assert_eq!(code(&bench.consumer("S", "d", r#","inactive_threshold":2000000000"#)), 10153);
+    for limits in [r#"{"max_ack_pending":10}"#, r#"{"inactive_threshold":500000000}"#] {
+        let body = format!(r#"{{"name":"S","subjects":["S"],"consumer_limits":{limits}}}"#);
+        assert_ne!(code(&bench.api("STREAM.UPDATE.S", &body)), 0, "{limits}");
+    }
+    // A consumer that the new limits allow does not stand in the way.
+    bench.create("T", "");
+    bench.consumer("T", "c", "");
+    let body =
+        r#"{"name":"T","subjects":["T"],"consumer_limits":{"inactive_threshold":10000000000}}"#;
+    assert_eq!(code(&bench.api("STREAM.UPDATE.T", body)), 0);
+    bench.create(
+        "U",
+        r#","consumer_limits":{"max_ack_pending":1000,"inactive_threshold":10000000000}"#,
+    );
+    bench.consumer("U", "c", r#","max_ack_pending":500,"inactive_threshold":5000000000"#);
+    let body = r#"{"name":"U","subjects":["U"],"consumer_limits":{"max_ack_pending":2000}}"#;
+    assert_eq!(code(&bench.api("STREAM.UPDATE.U", body)), 0);
+}
+
+#[test]
+fn unpinning_is_checked() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.consumer("S", "c", r#","priority_groups":["A"],"priority_policy":"pinned_client","priority_timeout":10000000000"#);
+    for (call, body, expected) in [
+        ("S.c", r#"{"group":"B"}"#, 10160),
+        ("NONE.c", r#"{"group":"A"}"#, 10059),
+        ("S.none", r#"{"group":"A"}"#, 10014),
+        ("S.c", r#"{"group":""}"#, 10025),
+        ("S.c", r#"{"group":"group    name\r\n"}"#, 10162),
+        ("S.c", r#"{"group":"A"}"#, 0),
+    ] {
+        assert_eq!(code(&bench.api(&format!("CONSUMER.UNPIN.{call}"), body)), expected, "{body}");
+    }
+}
+
+#[test]
+fn deleted_consumer_ends_requests_and_stays_away() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", r#","subjects":["events.>"]"#);
+    bench.consumer("S", "c", r#","filter_subject":"events.>""#);
+    bench.request("events.1", "hello");
+    let next = "$JS.API.CONSUMER.MSG.NEXT.S.c";
+    bench.world.listeners.push("waiting".to_owned());
+    bench.publish_in("$G", next, "waiting", "", r#"{"batch":10,"expires":30000000000}"#);
+    bench.settle();
+    assert_eq!(bench.payloads("waiting"), ["hello"]);
+    assert_eq!(bench.api("CONSUMER.DELETE.S.c", "")["success"], true);
+    let told = bench.world.sent.iter().find(|(to, ..)| to == "waiting").map(|(_, _, h, _)| h);
+    let told = String::from_utf8_lossy(told.expect("the request ends")).into_owned();
+    assert!(told.starts_with("NATS/1.0 409 Consumer Deleted\r\n"), "{told}");
+    let mut bench = bench.restarted(&disk);
+    assert_eq!(bench.api("CONSUMER.NAMES.S", "")["total"], 0);
+}
+
+#[test]
+fn new_messages_nobody_took_before_a_restart_are_delivered_behind_it() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", "");
+    bench.consumer("S", "c", r#","deliver_subject":"out","deliver_policy":"new""#);
+    for n in 0..10 {
+        bench.request("S", &n.to_string());
+    }
+    assert_eq!(bench.consumer_info("S", "c")["num_pending"], 10);
+    let mut bench = bench.restarted(&disk);
+    assert_eq!(bench.consumer_info("S", "c")["num_pending"], 10);
+    bench.listen("out");
+    let got = bench.delivered("out");
+    assert_eq!(got.len(), 10);
+    for (_, reply) in &got {
+        bench.ack(reply);
+    }
+    let info = bench.consumer_info("S", "c");
+    assert_eq!((&info["num_pending"], &info["num_ack_pending"]), (&0.into(), &0.into()));
+}
+
+#[test]
+fn given_up_messages_do_not_come_again_behind_a_restart() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", "");
+    let config = r#","deliver_subject":"out","max_deliver":3,"ack_wait":1000000000"#;
+    let created = bench.consumer("S", "c", config)["created"].clone();
+    bench.listen("out");
+    bench.request("S", "first");
+    for _ in 0..5 {
+        bench.after(2);
+    }
+    assert_eq!(bench.payloads("out"), ["first"; 3]);
+    bench.request("S", "second");
+    bench.after(2);
+    assert_eq!(bench.payloads("out"), ["second"; 2]);
+    let mut bench = bench.restarted(&disk);
+    bench.request("S", "third");
+    for _ in 0..5 {
+        bench.after(2);
+    }
+    let mut got = bench.payloads("out");
+    got.sort();
+    assert_eq!(got, ["second", "third", "third", "third"]);
+    let mut bench = bench.restarted(&disk);
+    for _ in 0..5 {
+        bench.after(2);
+    }
+    assert_eq!(bench.payloads("out"), [""; 0]);
+    assert_eq!(bench.consumer_info("S", "c")["created"], created);
+}
+
+#[test]
+fn ephemeral_consumer_outlives_restarts_while_somebody_listens() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", "");
+    bench.listen("out");
+    let body = r#"{"stream_name":"S","config":{"ack_policy":"explicit","deliver_subject":"out"}}"#;
+    let name = bench.api("CONSUMER.CREATE.S", body)["name"].clone();
+    let name = name.as_str().expect("a name").to_owned();
+    for n in 0..10 {
+        bench.request("S", &n.to_string());
+    }
+    for (_, reply) in bench.delivered("out").iter().take(6) {
+        bench.ack(reply);
+    }
+    for _ in 0..2 {
+        bench = bench.restarted(&disk);
+        bench.after(20);
+        let info = bench.consumer_info("S", &name);
+        assert_eq!(info["config"]["durable_name"], Value::Null);
+        assert_eq!(info["push_bound"], true);
+        assert_eq!(info["ack_floor"]["stream_seq"], 6);
+    }
+    bench.leave("out");
+    bench.after(20);
+    assert_eq!(code(&bench.consumer_info("S", &name)), 10014);
+}
+
+#[test]
+fn pausing_through_the_api_outlives_a_restart() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", "");
+    // The bench's time is the end of 2023.
+    let until = "2023-11-14T23:00:00Z";
+    let created = bench.consumer("S", "created", &format!(r#","pause_until":"{until}""#));
+    assert_eq!(created["config"]["pause_until"], until);
+    bench.consumer("S", "plain", "");
+    let updated = bench.consumer("S", "plain", &format!(r#","pause_until":"{until}""#));
+    assert_eq!(updated["config"]["pause_until"], Value::Null, "an update does not pause");
+    assert_ne!(bench.consumer_info("S", "plain")["paused"], true);
+    let paused = bench.api("CONSUMER.PAUSE.S.plain", &format!(r#"{{"pause_until":"{until}"}}"#));
+    assert_eq!((&paused["paused"], &paused["pause_until"]), (&true.into(), &until.into()));
+    assert_eq!(bench.consumer_info("S", "plain")["paused"], true);
+    bench.request("S", "x");
+    let next = "$JS.API.CONSUMER.MSG.NEXT.S.plain";
+    let rest = r#"{"batch":1,"expires":1000000000}"#;
+    assert!(bench.request_in("$G", next, "", rest).is_empty(), "paused");
+    bench.after(2);
+    let mut bench = bench.restarted(&disk);
+    for name in ["created", "plain"] {
+        assert_eq!(bench.consumer_info("S", name)["paused"], true, "{name}");
+    }
+    let resumed = bench.api("CONSUMER.PAUSE.S.plain", "");
+    assert_eq!(resumed["paused"], false);
+    assert_ne!(bench.consumer_info("S", "plain")["paused"], true);
+    assert_eq!(bench.request_in("$G", next, "", rest), ["x"]);
+    // A pause ends by itself.
+    bench.after(7200);
+    assert_ne!(bench.consumer_info("S", "created")["paused"], true);
+    let next = "$JS.API.CONSUMER.MSG.NEXT.S.created";
+    assert_eq!(bench.request_in("$G", next, "", rest), ["x"]);
+}
+
+#[test]
+fn each_consumer_gets_what_its_filters_match() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","subjects":["one","two","three","four","five.>"]"#);
+    let consumers = [
+        ("c1", r#""one""#, 50),
+        ("c2", r#""one","two""#, 125),
+        ("c3", r#""two","three""#, 325),
+        ("c4", r#""one","five.>""#, 350),
+    ];
+    for (name, filters, _) in consumers {
+        let rest = format!(r#","filter_subjects":[{filters}],"deliver_subject":"out.{name}""#);
+        bench.consumer("S", name, &rest);
+        bench.listen(&format!("out.{name}"));
+    }
+    // Mixed as well as the numbers allow.
+    for n in 0..300 {
+        for (subject, count) in [("one", 50), ("two", 75), ("three", 250), ("four", 10)] {
+            if n < count {
+                bench.request(subject, "data");
+            }
+        }
+        bench.request(&format!("five.{}", n % 10), "data");
+    }
+    for (name, filters, expected) in consumers {
+        let got = bench.delivered(&format!("out.{name}"));
+        assert_eq!(got.len(), expected, "{filters}");
+        for (_, reply) in &got {
+            bench.ack(reply);
+        }
+        let info = bench.consumer_info("S", name);
+        assert_eq!(info["delivered"]["consumer_seq"], expected);
+        assert_eq!(info["ack_floor"]["consumer_seq"], expected);
+        assert_eq!(info["num_pending"], 0);
+    }
+}
+
+#[test]
+fn messages_added_while_filters_are_served_keep_their_order() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","subjects":["events.>"]"#);
+    let filters = r#","filter_subjects":["events.created","events.processed"]"#;
+    bench.consumer("S", "c", &format!(r#"{filters},"deliver_subject":"out""#));
+    for (subject, n) in [
+        ("created", 0),
+        ("created", 1),
+        ("other", 99),
+        ("processed", 2),
+        ("other", 99),
+        ("processed", 3),
+    ] {
+        bench.request(&format!("events.{subject}"), &n.to_string());
+    }
+    bench.listen("out");
+    let mut got = bench.delivered("out");
+    bench.request("events.created", "4");
+    bench.request("events.other", "99");
+    bench.request("events.processed", "5");
+    got.extend(bench.delivered("out"));
+    let payloads: Vec<&str> = got.iter().map(|(payload, _)| payload.as_str()).collect();
+    assert_eq!(payloads, ["0", "1", "2", "3", "4", "5"]);
+    for (_, reply) in got.iter().take(5) {
+        bench.ack(reply);
+    }
+    let info = bench.consumer_info("S", "c");
+    assert_eq!(
+        (&info["delivered"]["consumer_seq"], &info["delivered"]["stream_seq"]),
+        (&6.into(), &9.into())
+    );
+    assert_eq!(
+        (&info["ack_floor"]["consumer_seq"], &info["ack_floor"]["stream_seq"]),
+        (&5.into(), &8.into())
+    );
+}
+
+#[test]
+fn last_per_subject_is_found_behind_a_purge_of_other_subjects() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","subjects":["a1.>","a2.>"],"allow_rollup_hdrs":true"#);
+    let prefix = "a".repeat(22);
+    for n in 0..2 {
+        bench.request(&format!("a1.{prefix}{n}"), "hello");
+        bench.request(&format!("a2.{n}"), "contents");
+    }
+    assert_eq!(bench.api("STREAM.PURGE.S", r#"{"filter":"a2.>"}"#)["purged"], 2);
+    let rest =
+        r#","filter_subject":"a1.>","deliver_policy":"last_per_subject","deliver_subject":"out""#;
+    bench.listen("out");
+    bench.consumer("S", "c", rest);
+    assert_eq!(bench.payloads("out"), ["hello", "hello"]);
+}
+
+#[test]
+fn last_message_of_each_filter_is_delivered() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","subjects":["one","two"]"#);
+    for subject in ["one", "two"] {
+        for n in 1..=3 {
+            bench.request(subject, &format!("{subject} {n}"));
+        }
+    }
+    bench.listen("out");
+    let rest = r#","filter_subjects":["one","two"],"deliver_policy":"last_per_subject","deliver_subject":"out""#;
+    bench.consumer("S", "c", rest);
+    assert_eq!(bench.payloads("out"), ["one 3", "two 3"]);
+}
+
+#[test]
+fn reconnecting_listener_gets_what_it_missed_once() {
+    for storage in ["memory", "file"] {
+        let mut bench = Bench::new();
+        bench.create("S", &format!(r#","storage":"{storage}""#));
+        bench.consumer("S", "c", r#","deliver_subject":"out","ack_wait":60000000000"#);
+        bench.listen("out");
+        bench.request("S", "1");
+        assert_eq!(bench.payloads("out"), ["1"]);
+        bench.leave("out");
+        bench.listen("out");
+        bench.request("S", "2");
+        assert_eq!(bench.payloads("out"), ["2"]);
+        bench.leave("out");
+        for n in 3..=10 {
+            bench.request("S", &n.to_string());
+        }
+        assert_eq!(bench.payloads("out"), [""; 0]);
+        bench.listen("out");
+        let expected: Vec<String> = (3..=10).map(|n| n.to_string()).collect();
+        assert_eq!(bench.payloads("out"), expected);
+    }
+}
+
+#[test]
+fn durable_moved_to_another_listener_delivers_what_was_unacknowledged() {
+    for storage in ["memory", "file"] {
+        let mut bench = Bench::new();
+        bench.create("S", &format!(r#","storage":"{storage}""#));
+        bench.consumer(
+            "S",
+            "c",
+            r#","deliver_subject":"out1","ack_wait":1000000000,"filter_subject":"S""#,
+        );
+        bench.listen("out1");
+        bench.request("S", "1");
+        assert_eq!(bench.payloads("out1"), ["1"]);
+        let elsewhere = r#","deliver_subject":"out2","ack_wait":1000000000,"filter_subject":"S""#;
+        assert_eq!(code(&bench.consumer("S", "c", elsewhere)), 10013, "somebody listens");
+        bench.leave("out1");
+        bench.request("S", "2");
+        assert_eq!(code(&bench.consumer("S", "c", elsewhere)), 0);
+        let config = bench.consumer_info("S", "c")["config"].clone();
+        assert_eq!(
+            (&config["deliver_subject"], &config["filter_subject"]),
+            (&"out2".into(), &"S".into())
+        );
+        bench.listen("out2");
+        bench.after(2);
+        let mut got: Vec<String> = bench.payloads("out2");
+        got.sort();
+        got.dedup();
+        assert_eq!(got, ["1", "2"]);
+    }
+}
+
+#[test]
+fn pending_is_exact_while_others_store_between() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","subjects":["orders.*"]"#);
+    bench.consumer(
+        "S",
+        "created",
+        r#","filter_subject":"orders.created","deliver_subject":"a","max_ack_pending":1000"#,
+    );
+    bench.consumer("S", "all", r#","filter_subject":"orders.*","deliver_subject":"b""#);
+    bench.listen("a");
+    bench.listen("b");
+    for round in 1..=2 {
+        for _ in 0..10 {
+            bench.request("orders.created", "NEW");
+            bench.request("orders.approved", "APPROVED");
+        }
+        for (name, expected) in [("created", 10 * round), ("all", 20 * round)] {
+            let info = bench.consumer_info("S", name);
+            assert_eq!(
+                (&info["num_pending"], &info["delivered"]["consumer_seq"]),
+                (&0.into(), &expected.into())
+            );
+        }
+    }
+}
+
+#[test]
+fn deleted_and_delivered_messages_leave_pending_exact() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.consumer("S", "c", "");
+    let pending = |bench: &mut Bench| bench.consumer_info("S", "c")["num_pending"].clone();
+    assert_eq!(pending(&mut bench), 0);
+    bench.request("S", "1");
+    assert_eq!(pending(&mut bench), 1);
+    bench.api("STREAM.MSG.DELETE.S", r#"{"seq":1}"#);
+    assert_eq!(pending(&mut bench), 0);
+    bench.request("S", "2");
+    bench.request("S", "3");
+    assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1"), ["2"]);
+    assert_eq!(pending(&mut bench), 1);
+    // One that was delivered is not pending any more; one that was not is.
+    bench.api("STREAM.MSG.DELETE.S", r#"{"seq":2}"#);
+    assert_eq!(pending(&mut bench), 1);
+    bench.api("STREAM.MSG.DELETE.S", r#"{"seq":3}"#);
+    assert_eq!(pending(&mut bench), 0);
+}
+
+#[test]
+fn updates_without_a_change_are_accepted() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    let window = r#","duplicate_window":60000000000"#;
+    bench.create("S", window);
+    for description in ["", r#","description":"stream""#] {
+        let body = format!(r#"{{"name":"S","subjects":["S"]{window}{description}}}"#);
+        assert_eq!(code(&bench.api("STREAM.UPDATE.S", &body)), 0);
+    }
+    bench.consumer("S", "c", "");
+    let config = r#""durable_name":"c","ack_policy":"explicit""#;
+    for change in ["", r#","max_ack_pending":22,"description":"consumer""#] {
+        let config = format!("{config}{change}");
+        assert_eq!(code(&bench.consumer_action("S", "c", "update", &config)), 0);
+    }
+    let mut bench = bench.restarted(&disk);
+    let config = bench.consumer_info("S", "c")["config"].clone();
+    assert_eq!(
+        (&config["description"], &config["max_ack_pending"]),
+        (&"consumer".into(), &22.into())
+    );
+    assert_eq!(bench.api("STREAM.INFO.S", "")["config"]["description"], "stream");
+}
+
+#[test]
+fn metadata_comes_back_and_is_bounded() {
+    let mut bench = Bench::new();
+    let metadata = r#","metadata":{"key":"value","_nats_created_version":"2.9.11"}"#;
+    let stream = bench.create("S", metadata)["config"]["metadata"].clone();
+    let consumer = bench.consumer("S", "c", metadata)["config"]["metadata"].clone();
+    for shown in [stream, consumer] {
+        assert_eq!(
+            (&shown["key"], &shown["_nats_created_version"]),
+            (&"value".into(), &"2.9.11".into())
+        );
+    }
+    let value = "x".repeat(1400);
+    let pairs: Vec<String> = (0..101).map(|n| format!(r#""key{n}":"{value}""#)).collect();
+    let large = format!(r#","metadata":{{{}}}"#, pairs.join(","));
+    let refused = bench.create("T", &large)["error"]["description"].clone();
+    assert!(refused.as_str().is_some_and(|t| t.contains("stream metadata exceeds")), "{refused}");
+    let refused = bench.consumer("S", "d", &large)["error"]["description"].clone();
+    assert!(refused.as_str().is_some_and(|t| t.contains("consumer metadata exceeds")), "{refused}");
+}
+
+#[test]
+fn filters_of_a_work_queue_that_cross_overlap() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","retention":"workqueue","subjects":["foo.*.*"]"#);
+    assert_eq!(code(&bench.consumer("S", "a", r#","filter_subject":"foo.bar.*""#)), 0);
+    assert_eq!(code(&bench.consumer("S", "b", r#","filter_subject":"foo.*.bar""#)), 10100);
+}

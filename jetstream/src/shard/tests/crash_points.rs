@@ -1,0 +1,122 @@
+//! The server is killed, or the power goes, at every call to the disk that a request makes: what was
+//! confirmed before is there, and so is what the request did, if it was answered.
+
+use super::*;
+use crate::disk::Fault;
+
+/// How a run ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum End {
+    /// The process: what it wrote stays.
+    Killed,
+    /// The machine: what was not synced may be gone.
+    PowerLoss,
+}
+
+/// A server with a stream in files that has two messages and a consumer, and a stream that keeps what
+/// its consumer needs.
+fn prepare(disk: &Arc<SimDisk>) -> Bench {
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", r#","subjects":["s.*"]"#);
+    bench.create("I", r#","subjects":["i"],"retention":"interest""#);
+    bench.consumer("S", "c", "");
+    bench.consumer("I", "c", "");
+    bench.create("Q", r#","subjects":["q"],"retention":"workqueue""#);
+    bench.consumer("Q", "c", "");
+    for subject in ["s.a", "s.b", "i", "q", "q", "q"] {
+        assert!(bench.request(subject, "x").contains("\"seq\""));
+    }
+    bench
+}
+
+/// Ends the server at each disk call of a request to the API, and gives what a new one finds to
+/// `check`, with the reply to the request, if it got one.
+fn interrupt_everywhere(call: &str, body: &str, check: impl Fn(&mut Bench, Option<&str>, &str)) {
+    let request = |bench: &mut Bench| {
+        bench.publish_in("$G", &format!("$JS.API.{call}"), "answer", "", body);
+    };
+    interrupt(&format!("{call} {body}"), request, check);
+}
+
+/// The same for what `request` publishes, with the reply subject `response`.
+fn interrupt(
+    name: &str,
+    request: impl Fn(&mut Bench),
+    check: impl Fn(&mut Bench, Option<&str>, &str),
+) {
+    for end in [End::Killed, End::PowerLoss] {
+        for chance in 0..4 {
+            for number in 0.. {
+                let disk = Arc::new(SimDisk::new(chance));
+                let mut bench = prepare(&disk);
+                disk.set_fault(disk.calls() + number, Fault::Crash);
+                request(&mut bench);
+                bench.settle();
+                let response = bench.got("answer").pop().filter(|text| !text.contains("\"error\""));
+                drop(bench);
+                let was_cut_short = disk.is_crashed();
+                let disk = if end == End::Killed {
+                    Arc::new(disk.fork(chance))
+                } else {
+                    disk.power_loss();
+                    disk
+                };
+                let context = format!("{name}: {end:?} at call {number}, chance {chance}");
+                check(&mut Bench::on(disk), response.as_deref(), &context);
+                if !was_cut_short {
+                    assert!(number > 0, "{name} changed nothing");
+                    assert!(response.is_some(), "{context}: not answered");
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the stream
+/// was not found any more.
+#[test]
+fn a_stream_is_there_whenever_its_update_is_cut_short() {
+    let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
+    interrupt_everywhere("STREAM.UPDATE.S", update, |bench, response, context| {
+        let info = bench.api("STREAM.INFO.S", "");
+        assert_eq!(info["state"]["messages"], 2, "{context}: {info}");
+        let is_new = info["config"]["description"] == "new";
+        assert!(is_new || response.is_none(), "{context}: {info}");
+        assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["name"], "c", "{context}");
+    });
+}
+
+/// The directory of a deleted consumer was not synced before the reply.
+#[test]
+fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
+    for stream in ["S", "I"] {
+        let call = format!("CONSUMER.DELETE.{stream}.c");
+        interrupt_everywhere(&call, "", |bench, response, context| {
+            let info = bench.api(&format!("CONSUMER.INFO.{stream}.c"), "");
+            let is_gone = info["error"]["err_code"] == 10014;
+            assert!(is_gone || response.is_none(), "{context}: {info}");
+            let held = bench.api(&format!("STREAM.INFO.{stream}"), "")["state"]["messages"].clone();
+            let expected = if stream == "S" { 2 } else { u64::from(!is_gone) };
+            assert_eq!(held, expected, "{context}");
+        });
+    }
+}
+
+/// The consumer's state was written and the removal of the message was not: it stayed in the work queue,
+/// and a new consumer got it again. What was acknowledged behind an open message was not looked at either.
+#[test]
+fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
+    let acknowledge = |bench: &mut Bench| {
+        let got = bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.Q.c", "", "2");
+        assert_eq!(got.len(), 2);
+        let acks = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+        let acks: Vec<String> = acks.filter(|to| to.starts_with("$JS.ACK.Q.")).collect();
+        bench.publish_in("$G", &acks[1], "answer", "", "+ACK");
+    };
+    interrupt("an acknowledgement", acknowledge, |bench, response, context| {
+        let held = bench.api("STREAM.INFO.Q", "")["state"]["messages"].clone();
+        assert!(held == 3 || held == 2, "{context}: {held}");
+        assert!(held == 2 || response.is_none(), "{context}: the message is there again");
+    });
+}

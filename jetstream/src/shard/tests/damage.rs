@@ -1,0 +1,309 @@
+//! What becomes of streams whose files were damaged while the server was down.
+
+use super::test_server::TestServer;
+use super::*;
+use crate::disk::{Disk as _, Durability, OpenMode};
+use crate::store::file::encryption::Cipher;
+use crate::store::file::record::NamedHash;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+
+const DIR: &str = "/js/$G/streams/TEST";
+
+/// The message blocks of a stream, by number.
+fn blocks(disk: &SimDisk) -> Vec<PathBuf> {
+    let dir = Path::new(DIR).join("msgs");
+    let names = disk.list(&dir).expect("a directory").into_iter().map(|entry| entry.name);
+    let mut numbers: Vec<u64> =
+        names.filter_map(|name| name.strip_suffix(".blk")?.parse().ok()).collect();
+    numbers.sort_unstable();
+    numbers.into_iter().map(|number| dir.join(format!("{number}.blk"))).collect()
+}
+
+fn write(disk: &SimDisk, file: &str, content: &[u8]) {
+    disk.write_atomic(&Path::new(DIR).join(file), content, Durability::Synced).expect("writes");
+}
+
+/// Cuts the last byte off every block.
+fn cut(disk: &SimDisk) {
+    for block in blocks(disk) {
+        let file = disk.open(&block, OpenMode::ReadWrite).expect("a block");
+        let len = file.len().expect("a length");
+        file.set_len(len.saturating_sub(1)).expect("cut");
+        file.sync_data().expect("synced");
+    }
+}
+
+#[test]
+fn stream_without_its_meta_files_is_told_of_and_found_when_created_again() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    server.publish_many("foo", 10);
+    server.down_while(|disk| {
+        write(disk, "meta.inf", b"");
+        write(disk, "meta.sum", b"");
+    });
+    assert_eq!(code(&server.api("STREAM.INFO.TEST", "")), 10059);
+    let broken = "JetStream stream '$G > TEST' could not be recovered".to_owned();
+    let unhealthy = server.engine.check_health("", "", "").expect_err("a stream is missing");
+    assert_eq!(unhealthy.iter().map(|u| u.error.as_str()).collect::<Vec<_>>(), [broken]);
+    assert!(!unhealthy[0].missing);
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    assert_eq!(server.messages("TEST"), 10);
+    server.restart();
+    assert_eq!(server.messages("TEST"), 10);
+    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+}
+
+#[test]
+fn lost_block_is_a_gap_and_limits_still_hold() {
+    let mut server = TestServer::new();
+    let limit = 10 << 20;
+    server.stream(json!({"name": "TEST", "subjects": ["foo"], "max_bytes": limit}));
+    let body = "Z".repeat((1 << 20) - 1);
+    for _ in 0..20 {
+        server.publish("foo", &body);
+    }
+    let before = server.state("TEST");
+    server.down_while(|disk| {
+        let all = blocks(disk);
+        assert!(all.len() > 2);
+        disk.remove_file(&all[all.len() - 2]).expect("it is there");
+    });
+    let after = server.api("STREAM.INFO.TEST", json!({"deleted_details": true}))["state"].clone();
+    assert_eq!(after["last_seq"], 20);
+    let lost = after["num_deleted"].as_u64().expect("some are lost");
+    assert_eq!(after["messages"].as_u64(), before["messages"].as_u64().map(|n| n - lost));
+    let deleted = after["deleted"].as_array().expect("a list").clone();
+    assert_eq!(deleted.len() as u64, lost);
+    for sequence in deleted {
+        assert_eq!(code(&server.api("STREAM.MSG.GET.TEST", json!({"seq": sequence}))), 10037);
+    }
+    for _ in 0..20 {
+        server.publish("foo", &body);
+        assert!(server.state("TEST")["bytes"].as_u64() <= Some(limit));
+    }
+}
+
+#[test]
+fn emptied_block_does_not_lift_the_limit() {
+    let mut server = TestServer::new();
+    let limit = 10 << 20;
+    server.stream(json!({"name": "TEST", "subjects": ["*"], "max_bytes": limit}));
+    let body = "A".repeat(1 << 20);
+    for _ in 0..10 {
+        // The server of this test takes payloads of a megabyte at most, without the header.
+        server.publish("x", &body[..(1 << 20) - 1]);
+    }
+    assert_eq!(server.messages("TEST"), 9);
+    server.down_while(|disk| write(disk, "msgs/1.blk", b""));
+    for _ in 0..10 {
+        server.publish("x", &body[..(1 << 20) - 1]);
+    }
+    assert!(server.state("TEST")["bytes"].as_u64() <= Some(limit));
+}
+
+#[test]
+fn cut_blocks_do_not_bring_acknowledged_messages_back() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["test"], "retention": "interest"}));
+    server.consumer(
+        "TEST",
+        json!({
+            "name": "CONSUMER", "durable_name": "CONSUMER", "filter_subject": "test",
+            "ack_policy": "explicit"
+        }),
+    );
+    server.publish_many("test", 1000);
+    for message in server.pull("TEST", "CONSUMER", json!({"batch": 500})) {
+        server.ack(&message);
+    }
+    assert_eq!(server.consumer_info("TEST", "CONSUMER")["ack_floor"]["stream_seq"], 500);
+    server.down_while(cut);
+    let state = server.state("TEST");
+    for (field, value) in [("messages", 500), ("first_seq", 501), ("last_seq", 1000)] {
+        assert_eq!(state[field], value, "{field}: {state}");
+    }
+}
+
+#[test]
+fn cut_blocks_of_a_purged_stream_do_not_move_its_numbering() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["test"], "retention": "interest"}));
+    server.consumer("TEST", json!({"durable_name": "CONSUMER", "ack_policy": "explicit"}));
+    server.publish_many("test", 1000);
+    server.purge("TEST", "");
+    server.down_while(cut);
+    let state = server.state("TEST");
+    for (field, value) in [("messages", 0), ("first_seq", 1001), ("last_seq", 1000)] {
+        assert_eq!(state[field], value, "{field}: {state}");
+    }
+    assert_eq!(server.consumer_info("TEST", "CONSUMER")["ack_floor"]["stream_seq"], 1000);
+}
+
+#[test]
+fn messages_below_a_floor_found_at_the_start_are_removed() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"], "retention": "interest"}));
+    server.consumer(
+        "TEST",
+        json!({
+            "durable_name": "dlc", "ack_policy": "explicit", "max_ack_pending": 10
+        }),
+    );
+    server.publish_many("foo", 100);
+    for message in server.pull("TEST", "dlc", json!({"batch": 10})) {
+        server.ack(&message);
+    }
+    // A state of which the removals did not reach the disk: all up to 90 is acknowledged.
+    server.down_while(|disk| write(disk, "obs/dlc/o.dat", &[22, 2, 90, 90, 90, 90, 0, 0]));
+    assert_eq!(server.messages("TEST"), 10);
+    assert_eq!(server.state("TEST")["first_seq"], 91);
+}
+
+#[test]
+fn staging_of_restores_is_no_stream() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST"}));
+    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+    let staging = Path::new("/js/.snap-staging/abc");
+    server.disk().create_dir_all(staging).expect("a directory");
+    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+    server.restart();
+    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+    assert_eq!(server.api("STREAM.NAMES", "")["total"], 1);
+}
+
+#[test]
+fn nothing_of_an_encrypted_stream_is_readable() {
+    for cipher in [Cipher::ChaCha, Cipher::Aes] {
+        let keys = Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher };
+        let settings = Settings { keys: Some(keys), ..settings() };
+        let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        server.stream(json!({"name": "TEST", "subjects": ["foo", "bar", "baz"]}));
+        for _ in 0..10 {
+            server.publish("foo", "ENCRYPTED PAYLOAD!!");
+        }
+        server.consumer("TEST", json!({"durable_name": "dlc", "ack_policy": "explicit"}));
+        for message in server.pull("TEST", "dlc", json!({"batch": 5})) {
+            server.ack(&message);
+        }
+        let look = |server: &mut TestServer| {
+            let consumer = server.consumer_info("TEST", "dlc");
+            json!([
+                server.info("TEST")["config"],
+                server.state("TEST"),
+                consumer["config"],
+                consumer["ack_floor"]["stream_seq"],
+                consumer["num_pending"]
+            ])
+        };
+        let before = look(&mut server);
+        server.down_while(|disk| {
+            for (key, file, words) in [
+                ("meta.key", "meta.inf", &["TEST", "foo", "bar", "baz", "max_msgs"][..]),
+                ("msgs/1.key", "msgs/1.blk", &["ENCRYPTED PAYLOAD!!", "foo"]),
+                ("obs/dlc/meta.key", "obs/dlc/meta.inf", &["TEST", "dlc", "ack_policy"]),
+                ("obs/dlc/meta.key", "obs/dlc/o.dat", &[]),
+            ] {
+                assert!(disk.exists(&Path::new(DIR).join(key)), "{key}");
+                let content = disk.read(&Path::new(DIR).join(file)).expect("it is there");
+                for word in words {
+                    let found = content.windows(word.len()).any(|part| part == word.as_bytes());
+                    assert!(!found, "{word} in {file}");
+                }
+                if file.ends_with("o.dat") {
+                    assert_ne!(content[..2], [22, 2], "the state of a consumer in the clear");
+                }
+            }
+        });
+        assert_eq!(look(&mut server), before);
+        server.publish("foo", "x");
+        assert_eq!(server.messages("TEST"), 11);
+    }
+}
+
+#[test]
+fn encrypted_stream_needs_no_index_file() {
+    for cipher in [Cipher::ChaCha, Cipher::Aes] {
+        let keys = Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher };
+        let settings = Settings { keys: Some(keys), ..settings() };
+        let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+        server.publish("foo", "");
+        let before = server.state("TEST");
+        assert_eq!(before["messages"], 1);
+        server.down_while(|disk| {
+            let index = Path::new(DIR).join("msgs/index.db");
+            disk.remove_file(&index).expect("it is there");
+        });
+        assert_eq!(server.state("TEST"), before);
+        server.restart();
+        assert_eq!(server.state("TEST"), before);
+    }
+}
+
+#[test]
+fn block_without_a_whole_message_is_no_message() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    assert_eq!(server.publish("foo", ""), 1);
+    server.down_while(|disk| {
+        let file =
+            disk.open(&Path::new(DIR).join("msgs/1.blk"), OpenMode::ReadWrite).expect("a block");
+        file.set_len(1).expect("cut");
+        file.sync_data().expect("synced");
+        disk.remove_file(&Path::new(DIR).join("msgs/index.db")).expect("it is there");
+    });
+    assert_eq!(server.messages("TEST"), 0);
+    assert_eq!(server.publish("foo", ""), 1);
+}
+
+/// Changes the stored configuration of a stream as another version could have written it.
+pub(super) fn reconfigure(disk: &SimDisk, change: &Value) {
+    let stored = disk.read(&Path::new(DIR).join("meta.inf")).expect("it is there");
+    let mut meta: Value = serde_json::from_slice(&stored).expect("JSON");
+    for (name, value) in change.as_object().expect("fields") {
+        meta[name] = value.clone();
+    }
+    let stored = meta.to_string();
+    let sum = NamedHash::new("TEST").sum(stored.as_bytes());
+    let sum: String = sum.iter().map(|byte| format!("{byte:02x}")).collect();
+    write(disk, "meta.inf", stored.as_bytes());
+    write(disk, "meta.sum", sum.as_bytes());
+}
+
+#[test]
+fn stored_configurations_that_would_be_refused_are_repaired() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    server.down_while(|disk| reconfigure(disk, &json!({"subjects": ["foo", "bar", " baz "]})));
+    assert_eq!(server.info("TEST")["config"]["subjects"].as_array().map(Vec::len), Some(3));
+    server.api("STREAM.DELETE.TEST", "");
+
+    server.stream(json!({"name": "S", "subjects": ["foo"]}));
+    server.stream(json!({"name": "TEST", "mirror": {"name": "S"}}));
+    server.down_while(|disk| reconfigure(disk, &json!({"subjects": ["foo", "bar", "baz"]})));
+    let info = server.info("TEST");
+    assert_eq!(info["config"]["mirror"]["name"], "S");
+    assert!(info["config"]["subjects"].as_array().is_none_or(Vec::is_empty), "{info}");
+}
+
+/// A consumer whose state could not be read was not there, and could not be made again either.
+#[test]
+fn consumer_whose_state_is_damaged_is_deleted() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    server.publish_many("foo", 3);
+    server.consumer("TEST", json!({"durable_name": "D", "ack_policy": "explicit"}));
+    server.pull_one("TEST", "D");
+    server.down_while(|disk| {
+        let len = disk.read(&Path::new(DIR).join("obs/D/o.dat")).expect("a state").len();
+        write(disk, "obs/D/o.dat", &vec![0; len]);
+    });
+    assert_eq!(server.api("CONSUMER.NAMES.TEST", "")["consumers"], json!([]));
+    assert_eq!(code(&server.api("CONSUMER.INFO.TEST.D", "")), 10014);
+    assert!(!server.disk().exists(&Path::new(DIR).join("obs/D")));
+    server.consumer("TEST", json!({"durable_name": "D", "ack_policy": "explicit"}));
+    assert_eq!(server.pull_one("TEST", "D").body, "1");
+}

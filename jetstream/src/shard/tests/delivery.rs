@@ -1,0 +1,1088 @@
+//! Consumers among clients: push and pull, filters, what counts as pending.
+
+use super::test_server::{Fields, Inbox, Message, TestServer, both};
+use serde_json::json;
+
+/// Checks messages of one subject: bodies that count up, consumer sequences from one number on.
+fn check(messages: &[Message], subject: &str, first_body: u64, first_sequence: u64) {
+    for (n, message) in (0..).zip(messages) {
+        assert_eq!(message.subject, subject);
+        assert_eq!(message.body, (first_body + n).to_string());
+        assert_eq!(message.consumer_sequence(), first_sequence + n);
+    }
+}
+
+#[test]
+fn push_consumer_delivers_under_the_stream_s_subjects_from_where_it_starts() {
+    both(|server, storage| {
+        server.stream(json!({"name": "MSET", "subjects": ["foo.*"], "storage": storage}));
+        server.publish_many("foo.bar", 100);
+        let inbox = server.subscribe("d");
+        let name = server.consumer("MSET", json!({"deliver_subject": "d"}));
+        assert_eq!(server.waiting(inbox), 100);
+        check(&server.take(inbox), "foo.bar", 1, 1);
+        for n in 101..=200 {
+            server.publish("foo.bar", &n.to_string());
+        }
+        assert_eq!(server.waiting(inbox), 100);
+        check(&server.take(inbox), "foo.bar", 101, 101);
+        server.delete_consumer("MSET", &name);
+
+        let last = json!({"deliver_subject": "d", "deliver_policy": "last"});
+        let name = server.consumer("MSET", last);
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 1);
+        check(&got, "foo.bar", 200, 1);
+        server.delete_consumer("MSET", &name);
+
+        let from = json!({
+            "deliver_subject": "d", "deliver_policy": "by_start_sequence", "opt_start_seq": 101
+        });
+        let name = server.consumer("MSET", from);
+        assert_eq!(server.waiting(inbox), 100);
+        check(&server.take(inbox), "foo.bar", 101, 1);
+        server.delete_consumer("MSET", &name);
+
+        let new = json!({"deliver_subject": "d", "deliver_policy": "new"});
+        let name = server.consumer("MSET", new);
+        assert_eq!(server.waiting(inbox), 0);
+        server.delete_consumer("MSET", &name);
+
+        let member = server.subscribe_in("$G", "_qg_", Some("dev"));
+        server.consumer("MSET", json!({"deliver_subject": "_qg_", "deliver_group": "dev"}));
+        assert_eq!(server.waiting(member), 200);
+        check(&server.take(member), "foo.bar", 1, 1);
+    });
+}
+
+#[test]
+fn interest_that_comes_later_starts_delivery_at_once() {
+    both(|server, storage| {
+        server.stream(json!({"name": "ADS", "subjects": ["foo.*"], "storage": storage}));
+        server.publish_many("foo.22", 100);
+        server.consumer("ADS", json!({"durable_name": "to", "deliver_subject": "d"}));
+        let inbox = server.subscribe("d");
+        assert_eq!(server.waiting(inbox), 100);
+    });
+}
+
+#[test]
+fn ephemeral_goes_some_time_after_its_listener() {
+    both(|server, storage| {
+        server.stream(json!({"name": "EP", "subjects": ["foo.*"], "storage": storage}));
+        let inbox = server.subscribe("d");
+        let config = json!({"deliver_subject": "d", "inactive_threshold": 100_000_000});
+        let name = server.consumer("EP", config);
+        assert_eq!(server.consumer_info("EP", &name)["push_bound"], true);
+        server.publish("foo.22", "");
+        assert_eq!(server.waiting(inbox), 1);
+        server.unsubscribe(inbox);
+        assert!(server.consumer_info("EP", &name)["push_bound"].is_null());
+        assert_eq!(server.state("EP")["consumer_count"], 1);
+        server.millis(1200);
+        assert_eq!(server.state("EP")["consumer_count"], 0);
+    });
+}
+
+#[test]
+fn pull_requests_get_what_is_there_and_wait_for_what_comes() {
+    both(|server, storage| {
+        server.stream(json!({"name": "Q", "subjects": ["foo", "bar"], "storage": storage}));
+        server.consumer("Q", json!({"durable_name": "WQ", "ack_policy": "explicit"}));
+        server.publish_many("bar", 100);
+        for n in 1..=100 {
+            let message = server.pull_one("Q", "WQ");
+            assert_eq!((message.subject.as_str(), message.consumer_sequence()), ("bar", n));
+        }
+        let inbox = server.subscribe("waiting");
+        for n in 101..=150 {
+            server.ask("Q", "WQ", "waiting", "");
+            assert_eq!(server.waiting(inbox), 0);
+            server.millis(50);
+            server.publish("bar", &n.to_string());
+            assert_eq!(server.next(inbox).consumer_sequence(), n);
+        }
+    });
+}
+
+#[test]
+fn waiting_requests_are_counted_while_the_queue_wraps_around() {
+    both(|server, storage| {
+        server.stream(json!({"name": "Q", "subjects": ["foo", "bar"], "storage": storage}));
+        let config = json!({"durable_name": "W", "ack_policy": "explicit", "max_waiting": 8});
+        server.consumer("Q", config);
+        let inbox = server.subscribe("req.*");
+        let waiting = |server: &mut TestServer, expected: u64| {
+            assert_eq!(server.consumer_info("Q", "W")["num_waiting"], expected);
+        };
+        for n in 0..8 {
+            server.ask("Q", "W", &format!("req.{n}"), "");
+        }
+        waiting(server, 8);
+        server.publish_many("foo", 4);
+        waiting(server, 4);
+        for n in 8..10 {
+            server.ask("Q", "W", &format!("req.{n}"), "");
+        }
+        waiting(server, 6);
+        server.publish_many("bar", 6);
+        waiting(server, 0);
+        assert_eq!(server.waiting(inbox), 10);
+    });
+}
+
+#[test]
+fn batches_end_with_what_is_there_or_with_their_time() {
+    both(|server, storage| {
+        server.stream(json!({"name": "Q", "subjects": ["foo", "bar"], "storage": storage}));
+        server.consumer("Q", json!({"durable_name": "W", "ack_policy": "explicit"}));
+        server.publish_many("bar", 25);
+        let inbox = server.subscribe("reply");
+        server.ask("Q", "W", "reply", json!({"batch": 25}));
+        assert_eq!(server.take(inbox).len(), 25);
+        let none = server.pull("Q", "W", json!({"batch": 1, "no_wait": true}));
+        assert_eq!(none[0].status(), "404 No Messages");
+        server.publish_many("foo", 25);
+        server.ask("Q", "W", "reply", json!({"batch": 35, "no_wait": true}));
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 26, "what is there, then the end");
+        assert!(got[25].status().starts_with("404"), "{:?}", got[25]);
+        server.purge("Q", "");
+        server.ask("Q", "W", "reply", json!({"batch": 1, "expires": 100_000_000}));
+        server.millis(200);
+        server.publish("foo", "late");
+        server.publish("bar", "late");
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 1);
+        assert!(got[0].status().starts_with("408"), "{:?}", got[0]);
+        server.ask("Q", "W", "reply", json!({"batch": 1, "expires": 100_000_000}));
+        assert_eq!(server.next(inbox).body, "late");
+        assert_eq!(server.waiting(inbox), 0);
+    });
+}
+
+#[test]
+fn consumers_get_only_what_their_filter_matches() {
+    both(|server, storage| {
+        server.stream(json!({"name": "MSET", "subjects": ["foo.*"], "storage": storage}));
+        for _ in 0..50 {
+            server.publish("foo.A", "a");
+            server.publish("foo.B", "b");
+        }
+        let inbox = server.subscribe("d");
+        server.consumer("MSET", json!({"deliver_subject": "d", "filter_subject": "foo.B"}));
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 50);
+        for (n, message) in (1..).zip(&got) {
+            assert_eq!((message.subject.as_str(), message.consumer_sequence()), ("foo.B", n));
+        }
+        let pull = json!({
+            "durable_name": "WQ", "filter_subject": "foo.A", "ack_policy": "explicit"
+        });
+        server.consumer("MSET", pull);
+        for n in 1..=50 {
+            let message = server.pull_one("MSET", "WQ");
+            assert_eq!((message.subject.as_str(), message.consumer_sequence()), ("foo.A", n));
+            server.ack(&message);
+        }
+        let none = server.pull("MSET", "WQ", json!({"no_wait": true}));
+        assert!(none[0].status().starts_with("404"), "{none:?}");
+    });
+}
+
+#[test]
+fn filters_may_have_wildcards_in_any_place() {
+    both(|server, storage| {
+        server.stream(json!({"name": "ORDERS", "subjects": ["orders.*.*"], "storage": storage}));
+        for n in 1..=100 {
+            server.publish(&format!("orders.{n}.NEW"), "new order");
+        }
+        for n in 1..=25 {
+            server.publish(&format!("orders.{}.SHIPPED", n * 3), "shipped order");
+        }
+        assert_eq!(server.messages("ORDERS"), 125);
+        let inbox = server.subscribe("d");
+        for (filter, count) in
+            [("orders.*.SHIPPED", 25), ("orders.*.NEW", 100), ("orders.30.*", 2), ("orders.>", 125)]
+        {
+            server.consumer("ORDERS", json!({"deliver_subject": "d", "filter_subject": filter}));
+            assert_eq!(server.take(inbox).len(), count, "{filter}");
+        }
+    });
+}
+
+#[test]
+fn a_filter_may_be_wider_than_the_stream_s_subjects() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "TEST", "subjects": ["foo", "bar", "baz", "N.*"], "storage": storage
+        }));
+        let filters = [("*", 3), (">", 5), ("foo", 1), ("N.*", 2), ("*.1", 1)];
+        for (subject, _) in [("foo", 1), ("bar", 1), ("baz", 1), ("N.1", 1), ("N.2", 1)] {
+            server.publish(subject, "OK");
+        }
+        let inbox = server.subscribe("d");
+        for (filter, count) in filters {
+            server.consumer("TEST", json!({"deliver_subject": "d", "filter_subject": filter}));
+            assert_eq!(server.take(inbox).len(), count, "{filter}");
+        }
+    });
+}
+
+#[test]
+fn pending_in_acks_and_info_follows_every_removal() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "MY_WQ", "subjects": ["foo.*"], "storage": storage, "retention": "workqueue",
+            "max_age": 1_000_000_000
+        }));
+        let expect = |server: &mut TestServer, consumer: &str, pending: u64| {
+            assert_eq!(server.consumer_info("MY_WQ", consumer)["num_pending"], pending + 1);
+            assert_eq!(server.pull_one("MY_WQ", consumer).pending(), pending);
+        };
+        server.publish_many("foo.1", 100);
+        server.consumer("MY_WQ", json!({"durable_name": "PBO", "ack_policy": "explicit"}));
+        expect(server, "PBO", 99);
+        server.publish_many("foo.1", 100);
+        expect(server, "PBO", 198);
+        server.purge("MY_WQ", "");
+        server.publish("foo.1", "x");
+        expect(server, "PBO", 0);
+        server.publish_many("foo.22", 100);
+        expect(server, "PBO", 99); // 202
+        // Removing what was delivered changes nothing, what was not does.
+        server.delete_message("MY_WQ", 201);
+        expect(server, "PBO", 98); // 203
+        server.delete_message("MY_WQ", 250);
+        expect(server, "PBO", 96); // 204
+        server.purge("MY_WQ", "");
+        server.publish_many("foo.1", 100);
+        server.seconds(3);
+        assert_eq!(server.messages("MY_WQ"), 0);
+        server.publish("foo.33", "x");
+        expect(server, "PBO", 0);
+
+        server.delete_consumer("MY_WQ", "PBO");
+        server.consumer(
+            "MY_WQ",
+            json!({
+                "durable_name": "F", "ack_policy": "explicit", "filter_subject": "foo.22"
+            }),
+        );
+        server.publish_many("foo.33", 100);
+        assert_eq!(server.consumer_info("MY_WQ", "F")["num_pending"], 0);
+        server.publish("foo.22", "x");
+        expect(server, "F", 0);
+        let last = (0..4).map(|_| server.publish("foo.22", "x")).last().expect("four");
+        expect(server, "F", 3);
+        server.delete_message("MY_WQ", last - 1);
+        expect(server, "F", 1);
+        server.publish_many("foo.22", 100);
+        expect(server, "F", 100);
+        server.purge("MY_WQ", "");
+        server.publish("foo.22", "x");
+        expect(server, "F", 0);
+    });
+}
+
+#[test]
+fn what_is_delivered_moves_from_pending_to_unacknowledged() {
+    both(|server, storage| {
+        server.stream(json!({"name": "S", "subjects": ["foo", "bar", "baz"], "storage": storage}));
+        for _ in 0..200 {
+            for subject in ["foo", "bar", "baz"] {
+                server.publish(subject, "Hello!");
+            }
+        }
+        server.consumer(
+            "S",
+            json!({
+                "durable_name": "D-1", "ack_policy": "explicit", "filter_subject": "foo",
+                "deliver_subject": "_d_"
+            }),
+        );
+        assert_eq!(server.consumer_info("S", "D-1")["num_pending"], 200);
+        let inbox = server.subscribe("_d_");
+        assert_eq!(server.waiting(inbox), 200);
+        let info = server.consumer_info("S", "D-1");
+        assert_eq!(info["num_pending"], 0);
+        assert_eq!(info["num_ack_pending"], 200);
+    });
+}
+
+#[test]
+fn acknowledgement_subjects_tell_what_is_stored() {
+    both(|server, storage| {
+        server.stream(json!({"name": "DC", "retention": "workqueue", "storage": storage}));
+        for _ in 0..10 {
+            server.publish("DC", "OK!");
+            server.millis(1);
+        }
+        server.consumer("DC", json!({"durable_name": "WQ", "ack_policy": "explicit"}));
+        for n in 1..=10 {
+            let message = server.pull_one("DC", "WQ");
+            assert_eq!(message.stream_sequence(), n);
+            assert_eq!(message.consumer_sequence(), n);
+            assert_eq!(message.deliveries(), 1);
+            assert_eq!(message.stored_at(), 1_700_000_000_000_000_000 + (n - 1) * 1_000_000);
+            let stored = server.api("STREAM.MSG.GET.DC", json!({"seq": n}));
+            let millis = if n == 1 { String::new() } else { format!(".{:03}", n - 1) };
+            let time = format!("2023-11-14T22:13:20{}Z", millis.trim_end_matches('0'));
+            assert_eq!(stored["message"]["time"], time);
+            server.reply(&message, "+ACK");
+        }
+        let gone = server.api("STREAM.MSG.GET.DC", json!({"seq": 1}));
+        assert_eq!(gone["error"]["code"], 404);
+        assert_eq!(gone["error"]["description"], "no message found");
+    });
+}
+
+#[test]
+fn unacknowledged_messages_come_again_to_who_asks_later() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "NT", "subjects": ["ORDERS.*"], "storage": "memory"}));
+    server.consumer(
+        "NT",
+        json!({
+            "durable_name": "DDD", "ack_policy": "explicit", "filter_subject": "ORDERS.test",
+            "ack_wait": 100_000_000
+        }),
+    );
+    for round in 0..3 {
+        server.publish("ORDERS.test", "Hello World! #1");
+        server.publish("ORDERS.test", "Hello World! #2");
+        for _ in 0..2 {
+            let message = server.pull_one("NT", "DDD");
+            assert!(message.stream_sequence() <= 2 * (round + 1));
+        }
+        server.millis(200);
+    }
+}
+
+#[test]
+fn unacknowledged_messages_of_a_push_consumer_come_again_after_a_restart() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "MYQ"}));
+    server.publish_many("MYQ", 25);
+    let inbox = server.subscribe("d");
+    server.consumer(
+        "MYQ",
+        json!({
+            "durable_name": "TO", "deliver_subject": "d", "ack_policy": "explicit",
+            "ack_wait": 100_000_000
+        }),
+    );
+    assert_eq!(server.take(inbox).len(), 25);
+    server.restart();
+    server.seconds(1);
+    let again = server.take(inbox);
+    let first: Vec<u64> = again.iter().take(25).map(Message::stream_sequence).collect();
+    assert_eq!(first, (1..=25).collect::<Vec<_>>());
+    assert!(again.iter().all(|message| message.deliveries() > 1));
+}
+
+/// A message that goes away is told only to the consumers that take its subject, and to those that
+/// may have got it by an earlier filter.
+#[test]
+fn what_was_delivered_by_an_earlier_filter_is_no_longer_pending_once_deleted() {
+    both(|server, storage| {
+        server.stream(json!({"name": "S", "subjects": ["foo.*"], "storage": storage}));
+        let consumer = |filter: &str| json!({"durable_name": "C", "filter_subject": filter, "ack_policy": "explicit"});
+        server.consumer("S", consumer("foo.a"));
+        server.publish_many("foo.a", 3);
+        for _ in 0..3 {
+            server.pull_one("S", "C");
+        }
+        server.consumer("S", consumer("foo.b"));
+        let pending =
+            |server: &mut TestServer| server.consumer_info("S", "C")["num_ack_pending"].clone();
+        server.delete_message("S", 1);
+        assert_eq!(pending(server), 2);
+        if storage == "file" {
+            server.restart();
+        }
+        server.delete_message("S", 2);
+        assert_eq!(pending(server), 1);
+    });
+}
+
+#[test]
+fn purge_takes_what_consumers_have_not_acknowledged() {
+    both(|server, storage| {
+        server.stream(json!({"name": "DC", "storage": storage}));
+        server.publish_many("DC", 100);
+        server.consumer("DC", json!({"durable_name": "WQ", "ack_policy": "explicit"}));
+        for _ in 0..50 {
+            let message = server.pull_one("DC", "WQ");
+            server.ack(&message);
+        }
+        for _ in 0..25 {
+            server.pull_one("DC", "WQ");
+        }
+        let info = server.consumer_info("DC", "WQ");
+        assert_eq!(info["ack_floor"]["consumer_seq"], 50);
+        assert_eq!(info["num_ack_pending"], 25);
+        assert_eq!(server.purge("DC", ""), 100);
+        let info = server.consumer_info("DC", "WQ");
+        assert_eq!(info["num_ack_pending"], 0);
+        assert_eq!(info["delivered"]["stream_seq"], 100);
+        assert_eq!(info["ack_floor"]["stream_seq"], 100);
+        assert_eq!(info["ack_floor"]["consumer_seq"], 75);
+        server.publish("DC", "OK-22");
+        assert_eq!(server.pull_one("DC", "WQ").body, "OK-22");
+    });
+}
+
+#[test]
+fn purge_takes_what_waits_for_redelivery() {
+    both(|server, storage| {
+        server.stream(json!({"name": "DC", "storage": storage}));
+        server.publish_many("DC", 100);
+        server.consumer(
+            "DC",
+            json!({
+                "durable_name": "WQ", "ack_policy": "explicit", "ack_wait": 20_000_000
+            }),
+        );
+        for _ in 0..50 {
+            server.pull_one("DC", "WQ");
+        }
+        server.millis(40);
+        server.purge("DC", "");
+        let info = server.consumer_info("DC", "WQ");
+        assert_eq!(info["num_ack_pending"], 0);
+        assert_eq!(info["num_redelivered"], 0);
+        assert_eq!(info["delivered"]["stream_seq"], 100);
+        assert_eq!(info["ack_floor"]["stream_seq"], 100);
+        assert_eq!(info["ack_floor"]["consumer_seq"], 50);
+        server.publish("DC", "OK-22");
+        assert_eq!(server.pull_one("DC", "WQ").body, "OK-22");
+        assert_eq!(
+            server.pull("DC", "WQ", json!({"no_wait": true}))[0].status(),
+            "404 No Messages"
+        );
+    });
+}
+
+#[test]
+fn durable_moves_to_another_deliver_subject_after_a_restart() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "MY_STREAM", "subjects": ["foo.>"], "retention": "interest"}));
+    let durable = |subject: &str| {
+        json!({
+            "durable_name": "dur", "deliver_subject": subject, "deliver_policy": "new",
+            "ack_policy": "explicit"
+        })
+    };
+    server.consumer("MY_STREAM", durable("one"));
+    let inbox = server.subscribe("one");
+    server.publish("foo.bar", "msg1");
+    let message = server.next(inbox);
+    server.ack(&message);
+    server.unsubscribe(inbox);
+    server.restart();
+    server.consumer("MY_STREAM", durable("two"));
+    server.publish("foo.bar", "msg2");
+    let inbox = server.subscribe("two");
+    assert_eq!(server.next(inbox).body, "msg2");
+}
+
+#[test]
+fn last_per_subject_with_a_wildcard_counts_only_what_it_matches() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "KV_X", "subjects": ["$KV.X.>"], "max_msgs_per_subject": 5, "storage": storage
+        }));
+        server.publish("$KV.X.x.y.z", "hello world");
+        server.publish("$KV.X.1", "hello world");
+        let inbox = server.subscribe("d");
+        server.consumer(
+            "KV_X",
+            json!({
+                "deliver_subject": "d", "filter_subject": "$KV.X.x.>",
+                "deliver_policy": "last_per_subject"
+            }),
+        );
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 1);
+        assert_eq!(got[0].subject, "$KV.X.x.y.z");
+        assert_eq!(got[0].pending(), 0);
+    });
+}
+
+#[test]
+fn purge_of_a_subject_leaves_the_consumers_of_others_alone() {
+    both(|server, storage| {
+        server.stream(json!({"name": "S", "subjects": ["FOO.*"], "storage": storage}));
+        for _ in 0..10 {
+            server.publish("FOO.adam", "M");
+            server.publish("FOO.eve", "F");
+        }
+        for name in ["adam", "eve"] {
+            let filter = format!("FOO.{name}");
+            server.consumer(
+                "S",
+                json!({
+                    "durable_name": name, "ack_policy": "explicit", "filter_subject": filter
+                }),
+            );
+            assert_eq!(server.consumer_info("S", name)["num_pending"], 10);
+        }
+        server.consumer("S", json!({"durable_name": "all", "ack_policy": "explicit"}));
+        assert_eq!(server.purge("S", json!({"filter": "FOO.adam"})), 10);
+        assert_eq!(server.messages("S"), 10);
+        for (name, pending) in [("eve", 10), ("adam", 0), ("all", 10)] {
+            assert_eq!(server.consumer_info("S", name)["num_pending"], pending, "{name}");
+        }
+        assert_eq!(server.consumer_info("S", "adam")["ack_floor"]["stream_seq"], 20);
+    });
+}
+
+#[test]
+fn requests_that_do_not_wait_keep_an_ephemeral_alive() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "ECIT", "storage": "memory"}));
+    let config = json!({"ack_policy": "explicit", "inactive_threshold": 100_000_000});
+    let name = server.consumer("ECIT", config);
+    for _ in 0..10 {
+        server.pull("ECIT", &name, json!({"batch": 10, "no_wait": true}));
+        server.millis(25);
+    }
+    server.consumer_info("ECIT", &name);
+    server.seconds(1);
+    assert_eq!(server.state("ECIT")["consumer_count"], 0);
+}
+
+#[test]
+fn readers_of_headers_and_of_everything_do_not_disturb_each_other() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "KV_bucket", "subjects": ["$KV.bucket.>"], "storage": storage,
+            "max_msgs_per_subject": 1, "allow_rollup_hdrs": true, "discard": "new"
+        }));
+        let whole = server.subscribe("whole");
+        let headers = server.subscribe("headers");
+        server.consumer("KV_bucket", json!({"deliver_subject": "whole"}));
+        server.consumer("KV_bucket", json!({"deliver_subject": "headers", "headers_only": true}));
+        let delete = [("KV-Operation", "DEL")];
+        let purge = [("KV-Operation", "PURGE"), ("Nats-Rollup", "sub")];
+        let steps: [(&str, Fields<'_>, &str); 12] = [
+            ("key1", &[], "aaa"),
+            ("key1", &[], "aab"),
+            ("key2", &[], "zza"),
+            ("key2", &[], "zzb"),
+            ("key1", &delete, ""),
+            ("key2", &delete, ""),
+            ("key1", &[], "aac"),
+            ("key2", &[], "zzc"),
+            ("key1", &delete, ""),
+            ("key2", &delete, ""),
+            ("key1", &purge, ""),
+            ("key2", &purge, ""),
+        ];
+        for (key, fields, value) in steps {
+            let ack = server.publish_with(&format!("$KV.bucket.{key}"), fields, value);
+            assert!(ack["error"].is_null(), "{ack}");
+        }
+        let (whole, headers) = (server.take(whole), server.take(headers));
+        assert_eq!((whole.len(), headers.len()), (12, 12));
+        for ((key, fields, value), (all, head)) in steps.iter().zip(whole.iter().zip(&headers)) {
+            assert_eq!(all.subject, format!("$KV.bucket.{key}"));
+            assert_eq!(all.body, *value);
+            assert_eq!((head.subject.as_str(), head.body.as_str()), (all.subject.as_str(), ""));
+            assert_eq!(head.field("Nats-Msg-Size"), value.len().to_string());
+            for (name, value) in *fields {
+                assert_eq!((all.field(name), head.field(name)), (*value, *value));
+            }
+        }
+    });
+}
+
+#[test]
+fn several_filters_deliver_in_the_order_of_the_stream() {
+    both(|server, storage| {
+        let subjects = json!(["events", "data", "other"]);
+        server.stream(json!({"name": "deliver", "subjects": subjects, "storage": storage}));
+        let inbox = server.subscribe("push");
+        server.consumer(
+            "deliver",
+            json!({
+                "durable_name": "push", "filter_subjects": ["events", "data"],
+                "deliver_subject": "push"
+            }),
+        );
+        server.consumer(
+            "deliver",
+            json!({
+                "durable_name": "pull", "filter_subjects": ["events", "data"], "ack_policy": "none"
+            }),
+        );
+        for (subject, body) in [
+            ("other", "10"),
+            ("events", "0"),
+            ("data", "1"),
+            ("events", "2"),
+            ("events", "3"),
+            ("other", "10"),
+            ("data", "4"),
+            ("data", "5"),
+        ] {
+            server.publish(subject, body);
+        }
+        let expected = ["0", "1", "2", "3", "4", "5"];
+        let pushed: Vec<String> = server.take(inbox).into_iter().map(|m| m.body).collect();
+        assert_eq!(pushed, expected);
+        let pulled = server.pull("deliver", "pull", json!({"batch": 6}));
+        let pulled: Vec<String> = pulled.into_iter().map(|m| m.body).collect();
+        assert_eq!(pulled, expected);
+        for name in ["push", "pull"] {
+            let info = server.consumer_info("deliver", name);
+            assert_eq!(info["ack_floor"]["consumer_seq"], 6);
+            assert_eq!(info["ack_floor"]["stream_seq"], 8);
+        }
+    });
+}
+
+#[test]
+fn last_values_of_keys_are_delivered_once_each_and_deletes_are_seen() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "KV_d", "subjects": ["$KV.d.>"], "storage": storage,
+            "max_msgs_per_subject": 10
+        }));
+        for (key, count) in [("a", 4), ("a.a", 3), ("a.b", 3), ("a.b.c", 4)] {
+            server.publish_many(&format!("$KV.d.{key}"), count);
+        }
+        let watch =
+            |server: &mut TestServer, filter: &str| {
+                let inbox = server.subscribe("keys");
+                let name = server.consumer("KV_d", json!({
+                "filter_subject": filter, "deliver_policy": "last_per_subject",
+                "deliver_subject": "keys", "max_deliver": 1, "ack_policy": "none",
+                "mem_storage": true, "flow_control": true, "idle_heartbeat": 5_000_000_000_u64
+            }));
+                let got = server.take(inbox);
+                server.delete_consumer("KV_d", &name);
+                server.unsubscribe(inbox);
+                got
+            };
+        let got = watch(server, "$KV.d.>");
+        let seen: Vec<(&str, &str)> =
+            got.iter().map(|m| (m.subject.as_str(), m.body.as_str())).collect();
+        let all = [("$KV.d.a", "4"), ("$KV.d.a.a", "3"), ("$KV.d.a.b", "3"), ("$KV.d.a.b.c", "4")];
+        assert_eq!(seen, all);
+        let got = watch(server, "$KV.d.a.*");
+        assert_eq!(got.len(), 2);
+        assert_eq!((got[0].pending(), got[1].pending()), (1, 0));
+        for key in ["a.a", "a.b"] {
+            server.publish_with(&format!("$KV.d.{key}"), &[("KV-Operation", "DEL")], "");
+        }
+        let got = watch(server, "$KV.d.>");
+        assert_eq!(got.len(), 4);
+        assert_eq!(got.iter().filter(|m| m.field("KV-Operation") == "DEL").count(), 2);
+    });
+}
+
+#[test]
+fn purge_counts_what_was_delivered_twice_as_acknowledged() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
+        server.publish_many("foo", 100);
+        server.consumer(
+            "TEST",
+            json!({
+                "durable_name": "dlc", "ack_policy": "explicit", "ack_wait": 1_000_000_000
+            }),
+        );
+        for _ in 0..2 {
+            assert_eq!(server.pull("TEST", "dlc", json!({"batch": 100})).len(), 100);
+            server.seconds(2);
+        }
+        server.purge("TEST", "");
+        let info = server.consumer_info("TEST", "dlc");
+        for position in ["delivered", "ack_floor"] {
+            assert_eq!(info[position]["consumer_seq"], 200);
+            assert_eq!(info[position]["stream_seq"], 100);
+        }
+        for count in ["num_ack_pending", "num_pending", "num_redelivered"] {
+            assert_eq!(info[count], 0, "{count}");
+        }
+    });
+}
+
+#[test]
+fn consumer_deleted_after_an_ack_leaves_nothing_behind() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+    server.publish("foo", "msg");
+    server.consumer("TEST", json!({
+        "durable_name": "dlc", "ack_policy": "explicit", "inactive_threshold": 10_000_000_000_u64
+    }));
+    let message = server.pull_one("TEST", "dlc");
+    server.ack(&message);
+    server.delete_consumer("TEST", "dlc");
+    server.ack(&message);
+    server.seconds(30);
+    assert_eq!(server.messages("TEST"), 1);
+    assert_eq!(server.state("TEST")["consumer_count"], 0);
+}
+
+#[test]
+fn consumers_see_what_a_changed_subject_limit_leaves() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "TEST", "subjects": ["one.>"], "storage": storage, "max_msgs_per_subject": 5
+        }));
+        server.publish_many("one.data", 10);
+        let expect = |server: &mut TestServer, count: usize| {
+            let inbox = server.subscribe("d");
+            let name = server.consumer("TEST", json!({"deliver_subject": "d"}));
+            assert_eq!(server.take(inbox).len(), count);
+            server.delete_consumer("TEST", &name);
+            server.unsubscribe(inbox);
+        };
+        expect(server, 5);
+        server.change("TEST", &json!({"max_msgs_per_subject": 3}));
+        assert_eq!(server.info("TEST")["config"]["max_msgs_per_subject"], 3);
+        assert_eq!(server.messages("TEST"), 3);
+        expect(server, 3);
+        server.publish_many("one.data", 10);
+        expect(server, 3);
+    });
+}
+
+#[test]
+fn acknowledging_all_at_a_huge_first_sequence_ends() {
+    for retention in ["limits", "interest"] {
+        both(|server, storage| {
+            server.stream(json!({
+                "name": "TEST", "subjects": ["foo.>"], "storage": storage, "retention": retention
+            }));
+            server.purge("TEST", json!({"seq": 10_000_000_000_u64}));
+            let names = if retention == "limits" { &["C1", "C2"][..] } else { &["C1"] };
+            for name in names {
+                server.consumer("TEST", json!({"durable_name": name, "ack_policy": "all"}));
+            }
+            for _ in 0..100 {
+                server.publish("foo.bar", "hello");
+            }
+            // The last of ten is acknowledged by one, one in the middle by the other.
+            for (name, acked) in names.iter().rev().zip([5, 9]) {
+                let got = server.pull("TEST", name, json!({"batch": 10}));
+                assert_eq!(got.len(), 10);
+                server.ack(&got[acked]);
+                let info = server.consumer_info("TEST", name);
+                let floor = 10_000_000_000 + acked as u64;
+                assert_eq!(info["ack_floor"]["stream_seq"], floor);
+                assert_eq!(info["num_ack_pending"], 9 - acked);
+                assert_eq!(server.pull("TEST", name, json!({"batch": 10})).len(), 10);
+                let held = if retention == "limits" { 100 } else { 100 - acked as u64 - 1 };
+                assert_eq!(server.messages("TEST"), held);
+            }
+        });
+    }
+}
+
+#[test]
+fn last_per_subject_goes_on_behind_the_end_it_found() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "test", "subjects": ["foo.>", "bar.>"], "storage": storage,
+            "max_msgs_per_subject": 5
+        }));
+        // A scattered order leaves gaps where the limit of subjects took messages.
+        let mut last = std::collections::BTreeMap::new();
+        for n in 0..1000_u64 {
+            let subject = format!("foo.{}", n * n * 7 % 101);
+            let sequence = server.publish(&subject, "x");
+            last.insert(subject, sequence);
+        }
+        for n in 0..50 {
+            server.publish(&format!("bar.{}", n % 7), "x");
+        }
+        let name = server.consumer(
+            "test",
+            json!({
+                "durable_name": "c", "filter_subjects": ["foo.>"],
+                "deliver_policy": "last_per_subject", "ack_policy": "explicit"
+            }),
+        );
+        let mut expected: Vec<u64> = last.into_values().collect();
+        expected.sort_unstable();
+        assert_eq!(server.consumer_info("test", &name)["num_pending"], expected.len());
+        let mut got = Vec::new();
+        for _ in 0..expected.len() {
+            let message = server.pull_one("test", "c");
+            got.push(message.stream_sequence());
+            server.ack(&message);
+        }
+        assert_eq!(got, expected);
+        server.publish("bar.1", "x");
+        let next = server.publish("foo.new", "x");
+        assert_eq!(server.pull_one("test", "c").stream_sequence(), next);
+    });
+}
+
+#[test]
+fn durable_from_the_last_message_numbers_deliveries_on_and_on() {
+    both(|server, storage| {
+        server.stream(json!({"name": "DT", "subjects": ["foo.*"], "storage": storage}));
+        let publish = |server: &mut TestServer| {
+            for n in 0..50 {
+                server.publish(if n % 2 == 0 { "foo.AA" } else { "foo.ZZ" }, "OK!");
+            }
+        };
+        publish(server);
+        let inbox = server.subscribe("d");
+        server.consumer(
+            "DT",
+            json!({
+                "durable_name": "d33", "deliver_subject": "d", "filter_subject": "foo.AA",
+                "deliver_policy": "last", "ack_policy": "explicit", "ack_wait": 100_000_000
+            }),
+        );
+        let mut next = 1;
+        let mut expect = |messages: &[Message], first: u64, deliveries: u64, step: u64| {
+            for (n, message) in (0..).zip(messages) {
+                assert_eq!(message.consumer_sequence(), next);
+                assert_eq!(message.stream_sequence(), first + n * step);
+                assert_eq!(message.deliveries(), deliveries);
+                next += 1;
+            }
+        };
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 1);
+        expect(&got, 49, 1, 2);
+        server.ack(&got[0]);
+        publish(server);
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 25);
+        expect(&got, 51, 1, 2);
+        for message in got.iter().step_by(2) {
+            server.ack(message);
+        }
+        server.millis(150);
+        let again = server.take(inbox);
+        assert_eq!(again.len(), 12);
+        expect(&again, 53, 2, 4);
+        again.iter().for_each(|message| server.ack(message));
+        publish(server);
+        let got = server.take(inbox);
+        assert_eq!(got.len(), 25);
+        expect(&got, 101, 1, 2);
+    });
+}
+
+#[test]
+fn many_who_pull_get_every_message_once() {
+    let mut server = TestServer::new();
+    let subjects = ["one", "two", "three", "four"];
+    server.stream(json!({"name": "TEST", "subjects": subjects, "max_age": 90_000_000_000_u64}));
+    server.consumer(
+        "TEST",
+        json!({
+            "durable_name": "c", "filter_subjects": ["one", "two", "three"],
+            "ack_policy": "explicit"
+        }),
+    );
+    let inboxes: Vec<Inbox> = (0..10).map(|n| server.subscribe(&format!("inbox.{n}"))).collect();
+    let mut sequences = Vec::new();
+    for round in 0..30 {
+        for n in 0..10 {
+            server.ask(
+                "TEST",
+                "c",
+                &format!("inbox.{n}"),
+                json!({"batch": 3, "expires": 1_000_000}),
+            );
+            for subject in subjects.iter().skip(round % 2) {
+                server.publish(subject, "data");
+            }
+        }
+        server.millis(2);
+        for inbox in &inboxes {
+            for message in server.take(*inbox).iter().filter(|message| !message.reply.is_empty()) {
+                sequences.push(message.consumer_sequence());
+                server.ack(message);
+            }
+        }
+    }
+    for message in server.pull("TEST", "c", json!({"batch": 900, "no_wait": true})) {
+        if !message.reply.is_empty() {
+            sequences.push(message.consumer_sequence());
+        }
+    }
+    sequences.sort_unstable();
+    assert_eq!(sequences, (1..=750).collect::<Vec<u64>>());
+}
+
+/// Messages that were replaced while they waited for their next delivery stayed unacknowledged.
+#[test]
+fn replaced_messages_are_awaited_no_more() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "WORK", "subjects": ["work.*"], "max_msgs_per_subject": 1}));
+    server.consumer(
+        "WORK",
+        json!({
+            "durable_name": "c", "ack_policy": "explicit", "max_ack_pending": -1,
+            "max_waiting": 20_000, "ack_wait": 15_000_000_000_u64
+        }),
+    );
+    let inbox = server.subscribe("inbox");
+    let mut put_back = 0;
+    for n in 0..200 {
+        for wait in [30, 3] {
+            server.publish(&format!("work.{n}"), &wait.to_string());
+            if n % 3 == 0 || wait == 3 {
+                server.ask("WORK", "c", "inbox", json!({"batch": 10, "expires": 1_000_000}));
+            }
+            for message in server.take(inbox).iter().filter(|message| !message.reply.is_empty()) {
+                put_back += 1;
+                let delay = format!(r#"-NAK {{"delay":{}000000000}}"#, message.body);
+                server.reply(message, &delay);
+            }
+        }
+    }
+    assert!(put_back > 200, "{put_back}");
+    server.seconds(35);
+    for _ in 0..30 {
+        for message in server.pull("WORK", "c", json!({"batch": 50, "no_wait": true})) {
+            if !message.reply.is_empty() {
+                server.ack(&message);
+            }
+        }
+    }
+    let info = server.consumer_info("WORK", "c");
+    assert_eq!((&info["num_ack_pending"], &info["num_pending"]), (&json!(0), &json!(0)), "{info}");
+}
+
+#[test]
+fn durable_that_moves_counts_the_deliveries_before() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "S", "subjects": ["foo.>"], "storage": storage, "retention": "interest"
+        }));
+        let durable = |deliver: &str| {
+            json!({
+                "durable_name": "dur22", "deliver_subject": deliver, "filter_subject": "foo.bar",
+                "ack_policy": "explicit", "ack_wait": 500_000_000, "max_deliver": 3
+            })
+        };
+        let first = server.subscribe("d.1");
+        server.consumer("S", durable("d.1"));
+        server.publish_many("foo.bar", 20);
+        let got = server.take(first);
+        assert_eq!(got.len(), 20);
+        got.iter().filter(|m| m.stream_sequence() % 4 == 0).for_each(|m| server.ack(m));
+        server.unsubscribe(first);
+        server.publish_many("foo.bar", 20);
+        let second = server.subscribe("d.2");
+        server.consumer("S", durable("d.2"));
+        let again = |messages: &[Message], deliveries: u64| {
+            let sequences: Vec<u64> = messages.iter().map(Message::stream_sequence).collect();
+            let expected: Vec<u64> = (1..=20).filter(|sequence| sequence % 4 != 0).collect();
+            assert_eq!(sequences, expected);
+            assert!(messages.iter().all(|message| message.deliveries() == deliveries));
+        };
+        let got = server.take(second);
+        again(&got[..15], 2);
+        let new: Vec<u64> = got[15..].iter().map(Message::stream_sequence).collect();
+        assert_eq!(new, (21..=40).collect::<Vec<_>>());
+        got[15..].iter().for_each(|message| server.ack(message));
+        server.seconds(1);
+        again(&server.take(second), 3);
+    });
+}
+
+#[test]
+fn consumer_can_start_at_the_last_message_of_a_subject_that_has_none() {
+    both(|server, storage| {
+        server.stream(json!({"name": "S", "subjects": ["foo.>"], "storage": storage}));
+        let config = json!({
+            "durable_name": "d", "deliver_policy": "last", "filter_subject": "foo.22",
+            "ack_policy": "explicit"
+        });
+        server.consumer("S", config);
+        if storage == "file" {
+            server.restart();
+        }
+        server.publish("foo.22", "first");
+        assert_eq!(server.pull_one("S", "d").body, "first");
+    });
+}
+
+#[test]
+fn acknowledging_steps_over_a_gap_at_once() {
+    both(|server, storage| {
+        for retention in ["interest", "workqueue"] {
+            let name = retention.to_uppercase();
+            server.stream(json!({
+                "name": name, "subjects": [retention], "storage": storage, "retention": retention
+            }));
+            let policy = if retention == "interest" { "all" } else { "explicit" };
+            server.consumer(&name, json!({"durable_name": "c", "ack_policy": policy}));
+            server.publish_many(retention, 2);
+            server.skip(&name, 10_000_000_000);
+            server.publish_many(retention, 2);
+            let got = server.pull(&name, "c", json!({"batch": 4}));
+            assert_eq!(got.len(), 4);
+            server.ack(&got[2]);
+            let left = if policy == "all" { 1 } else { 3 };
+            assert_eq!(server.messages(&name), left);
+            if storage == "file" {
+                server.restart();
+                assert_eq!(server.messages(&name), left);
+            }
+        }
+    });
+}
+
+/// Somebody who looked at everything in an account had all idle consumers deliver to nobody.
+#[test]
+fn who_listens_to_everything_is_no_receiver() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "S"}));
+    server.publish_many("S", 3);
+    server.subscribe(">");
+    server.consumer("S", json!({"durable_name": "c", "deliver_subject": "d.c"}));
+    server.publish("S", "4");
+    let info = server.consumer_info("S", "c");
+    assert_eq!((&info["num_pending"], &info["push_bound"]), (&json!(4), &json!(null)));
+    let inbox = server.subscribe("d.c");
+    assert_eq!(server.take(inbox).len(), 4);
+}
+
+#[test]
+fn the_subjects_of_a_stream_come_in_pages_of_a_hundred_thousand() {
+    let mut server = TestServer::new();
+    server.restart_with(crate::shard::Settings::new("/js", 1 << 30, 1 << 30));
+    server.stream(json!({"name": "S", "subjects": ["s.*"], "storage": "memory"}));
+    server.store_directly("S", (0..=100_000).map(|n| format!("s.{n}")));
+    for (offset, count) in [(0, 100_000), (100_000, 1)] {
+        let info = server.api("STREAM.INFO.S", json!({"subjects_filter": ">", "offset": offset}));
+        assert_eq!(info["total"], 100_001);
+        assert_eq!(info["state"]["subjects"].as_object().map(serde_json::Map::len), Some(count));
+    }
+}
+
+#[test]
+fn a_key_keeps_its_revision_while_the_blocks_of_its_bucket_are_compacted() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "KV", "subjects": ["kv.*"], "max_msgs_per_subject": 1}));
+    let (mut revisions, value) = ([0_u64; 3], "x".repeat(50_000));
+    for round in 0..200 {
+        // One key changes seldom, and stays behind in a block that is otherwise dead.
+        let key = if round % 90 == 0 { 2 } else { round % 2 };
+        let expected = revisions[key].to_string();
+        let ack = server.publish_with(
+            &format!("kv.{key}"),
+            &[("Nats-Expected-Last-Subject-Sequence", &expected)],
+            &value,
+        );
+        assert!(ack["error"].is_null(), "{ack}");
+        revisions[key] = ack["seq"].as_u64().expect("a sequence");
+        server.seconds(1);
+    }
+    assert_eq!(server.messages("KV"), 3);
+    assert!(server.disk().used() < 6_000_000, "{}", server.disk().used());
+}

@@ -1,0 +1,990 @@
+//! The engine leaves waiting for the disk, and file work that grows with a stream, to its jobs.
+
+use super::sharding::facts;
+use super::*;
+use crate::shard::scheduler::slow_read::MAX_UNFINISHED;
+use crate::store::Access;
+use crate::store::file::encryption::Cipher;
+use crate::types::StreamSequence;
+use std::sync::mpsc;
+
+/// What was asked of the disk.
+#[derive(Clone, Copy, Default, Debug)]
+struct DiskWork {
+    syncs: u64,
+    calls: u64,
+    bytes_read: u64,
+}
+
+/// An engine that counts the disk work done outside its jobs.
+struct Watched {
+    bench: Bench,
+    disk: Arc<SimDisk>,
+    in_jobs: DiskWork,
+}
+
+impl Watched {
+    fn new() -> Watched {
+        Watched::with(settings())
+    }
+
+    fn with(settings: Settings) -> Watched {
+        let disk = Arc::new(SimDisk::new(1));
+        let bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        Watched { bench, disk, in_jobs: DiskWork::default() }
+    }
+
+    fn total(&self) -> DiskWork {
+        let counts = self.disk.sync_counts();
+        let (calls, bytes_read) = (self.disk.calls(), self.disk.bytes_read());
+        DiskWork { syncs: counts.files + counts.directories, calls, bytes_read }
+    }
+
+    fn run(&mut self, job: &Job) {
+        let before = self.total();
+        job.run();
+        self.in_jobs.syncs += self.total().syncs - before.syncs;
+        self.in_jobs.calls += self.total().calls - before.calls;
+        self.in_jobs.bytes_read += self.total().bytes_read - before.bytes_read;
+        self.bench.engine.finish(job, self.bench.now, &mut self.bench.world);
+    }
+
+    fn settle(&mut self) {
+        loop {
+            for job in self.bench.start_commit() {
+                self.run(&job);
+            }
+            let Bench { engine, world, now, .. } = &mut self.bench;
+            if !(engine.has_work() || engine.has_uncommitted() || engine.has_jobs()) {
+                return;
+            }
+            engine.work(*now, world);
+        }
+    }
+
+    /// The disk work that `action` and everything that follows from it do outside jobs.
+    fn under_lock(&mut self, action: impl FnOnce(&mut Watched)) -> DiskWork {
+        let before = self.total();
+        self.in_jobs = DiskWork::default();
+        action(self);
+        self.settle();
+        DiskWork {
+            syncs: self.total().syncs - before.syncs - self.in_jobs.syncs,
+            calls: self.total().calls - before.calls - self.in_jobs.calls,
+            bytes_read: self.total().bytes_read - before.bytes_read - self.in_jobs.bytes_read,
+        }
+    }
+
+    fn ask(&mut self, call: &str, body: &str) {
+        self.bench.publish_in("$G", &format!("$JS.API.{call}"), "answer", "", body);
+    }
+
+    fn messages(&mut self) -> Value {
+        self.bench.api("STREAM.INFO.S", "")["state"]["messages"].clone()
+    }
+
+    fn tick_after(&mut self, seconds: i64) {
+        self.bench.now = Timestamp::from_seconds(self.bench.now.seconds() + seconds);
+        self.bench.engine.tick(self.bench.now, &mut self.bench.world);
+    }
+}
+
+/// The periodic sync and the sync for a reply each queued the same job. The second end then ran the next sync.
+#[test]
+fn a_stream_has_one_sync_job_although_its_interval_ends() {
+    for is_periodic_first in [true, false] {
+        let commit = Commit::Lazy(Duration::from_secs(1));
+        let mut watched = Watched::with(Settings { commit, ..settings() });
+        watched.bench.create("S", "");
+        watched.bench.request("S", "x");
+        let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+        let mut jobs = Vec::new();
+        for is_periodic in [is_periodic_first, !is_periodic_first] {
+            let Bench { engine, world, now, .. } = &mut watched.bench;
+            if is_periodic {
+                engine.sync_late(now.saturating_add(Duration::from_secs(2)));
+            } else {
+                engine.mark_stream(id, 7, world).expect("a state");
+            }
+            jobs.extend(watched.bench.start_commit());
+        }
+        assert_eq!(jobs.len(), 1);
+        watched.bench.publish_in("$G", "S", "stored", "", "x");
+        assert_eq!(watched.under_lock(|watched| watched.run(&jobs[0])).syncs, 0);
+        assert_eq!(watched.bench.engine.take_reached(), Some((7, true)));
+        assert_eq!(watched.bench.got("stored").len(), 1);
+    }
+}
+
+#[test]
+fn a_job_unlinks_the_files_of_dropped_blocks() {
+    let mut watched = Watched::new();
+    // The low limit gives the stream its smallest blocks, and each message fills one.
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let payload = "x".repeat(20_000);
+    for _ in 0..30 {
+        watched.bench.publish_in("$G", "S", "", "", &payload);
+    }
+    let blocks = |disk: &SimDisk| disk.list("/js/$G/streams/S/msgs".as_ref()).expect("files").len();
+    assert!(blocks(&watched.disk) >= 30);
+    let work = watched.under_lock(|_| {});
+    assert!(work.calls < 5, "{work:?}");
+    assert!(blocks(&watched.disk) < 7);
+}
+
+#[test]
+fn requests_for_a_small_stream_sync_only_in_jobs() {
+    let update = r#"{"name":"S","subjects":["S"],"description":"new"}"#;
+    let requests: [(&[(&str, &str)], u64); 5] = [
+        (&[("STREAM.MSG.DELETE.S", r#"{"seq":4}"#)], 2),
+        (&[("STREAM.PURGE.S", r#"{"seq":5}"#)], 1),
+        (&[("STREAM.PURGE.S", ""), ("STREAM.PURGE.S", "")], 0),
+        (&[("STREAM.UPDATE.S", r#"{"name":"S"}"#), ("STREAM.UPDATE.S", update)], 3),
+        (&[("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"to"}"#)], 3),
+    ];
+    for (calls, left) in requests {
+        let mut watched = Watched::with(Settings { tar_backups: true, ..settings() });
+        watched.bench.create("S", r#","max_msgs":3"#);
+        let work = watched.under_lock(|watched| {
+            (0..5).for_each(|_| watched.bench.publish_in("$G", "S", "", "", "x"));
+            calls.iter().for_each(|(call, body)| watched.ask(call, body));
+        });
+        assert_eq!(work.syncs, 0, "{calls:?}");
+        let responses = watched.bench.got("answer");
+        assert_eq!(responses.len(), calls.len());
+        assert!(!responses.concat().contains("error"), "{responses:?}");
+        assert_eq!(watched.messages(), left, "{calls:?}");
+    }
+}
+
+#[test]
+fn a_purge_of_a_small_stream_does_not_wait_for_long_tasks() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", "");
+    watched.bench.request("S", "x");
+    (0..4).for_each(|_| watched.bench.engine.spawn_free("$G", ()));
+    let long = watched.bench.start_commit();
+    assert_eq!(long.len(), 2);
+    watched.ask("STREAM.PURGE.S", r#"{"filter":"S"}"#);
+    watched.settle();
+    assert_eq!(watched.bench.got("answer").len(), 1);
+    assert!(!watched.bench.engine.has_jobs(), "the other long tasks still wait");
+}
+
+#[test]
+fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"interest""#);
+    watched.bench.consumer("S", "c", "");
+    watched.bench.request("S", "x");
+    watched.ask("CONSUMER.DELETE.S.c", "");
+    assert!(!watched.disk.exists("/js/$G/streams/S/__new_msgs__".as_ref()));
+    watched.settle();
+    assert_eq!(watched.messages(), 0);
+}
+
+/// The first removal after a limit had displaced a message synced twice.
+#[test]
+fn an_acknowledgement_in_a_full_work_queue_syncs_only_in_jobs() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"workqueue","max_msgs":3"#);
+    watched.bench.consumer("S", "c", "");
+    (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+    watched.bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+    let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
+    let work = watched.under_lock(|watched| {
+        watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
+        // It takes the place of the acknowledged message, and displaces none.
+        watched.bench.publish_in("$G", "S", "", "", "x");
+    });
+    assert_eq!(work.syncs, 0);
+    drop(watched.bench);
+    watched.disk.power_loss();
+    let state = Bench::on(watched.disk).api("STREAM.INFO.S", "")["state"].clone();
+    assert_eq!((&state["messages"], &state["first_seq"]), (&3.into(), &4.into()));
+}
+
+#[test]
+fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
+    type Action = fn(&mut Watched);
+    let actions: [(Action, u64); 3] = [
+        (|watched| watched.ask("STREAM.MSG.DELETE.S", r#"{"seq":4,"no_erase":true}"#), 1),
+        (
+            |watched| {
+                let header = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
+                watched.bench.publish_in("$G", "S", "", header, "x");
+            },
+            1,
+        ),
+        // The messages expire, and a delete marker takes their place.
+        (|watched| watched.tick_after(61), 1),
+    ];
+    for (number, (action, left)) in actions.into_iter().enumerate() {
+        let mut watched = Watched::new();
+        let limits = r#","max_msgs_per_subject":2,"max_age":60000000000,"allow_rollup_hdrs":true"#;
+        watched.bench.create("S", &format!(r#"{limits},"subject_delete_marker_ttl":60000000000"#));
+        (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+        assert_eq!(watched.under_lock(action).syncs, 0, "action {number}");
+        watched.bench.after(1);
+        assert_eq!(watched.messages(), left, "action {number}");
+    }
+}
+
+/// A subject's first and last block say nothing about the blocks between them, and one turn read them all.
+#[test]
+fn a_consumer_searches_a_few_blocks_in_each_turn() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","subjects":["S.*"],"max_bytes":16000000,"max_msg_size":600000"#);
+    let payload = "x".repeat(500_000);
+    watched.bench.request("S.rare", "first");
+    (0..30).for_each(|_| watched.bench.publish_in("$G", "S.other", "", "", &payload));
+    watched.bench.request("S.rare", "last");
+    watched.bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
+    watched.bench.after(30);
+    watched.bench.world.listeners.push("inbox".to_owned());
+    let before = watched.disk.bytes_read();
+    let request = r#"{"batch":2,"no_wait":true}"#;
+    watched.bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "inbox", "", request);
+    let mut read = before;
+    while watched.bench.engine.has_work() {
+        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+        watched.bench.start_commit().iter().for_each(|job| watched.run(job));
+        let in_turn = watched.disk.bytes_read() - read;
+        assert!(in_turn < 8_500_000, "{in_turn} bytes");
+        read += in_turn;
+    }
+    assert!(read - before > 10_000_000, "the blocks were not loaded");
+    assert_eq!(watched.bench.got("inbox"), ["first", "last"]);
+}
+
+#[test]
+fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let header = |id: u32| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+    for id in 0..4 {
+        watched.bench.request_in("$G", "S", &header(id), &"x".repeat(20_000));
+    }
+    watched.bench.after(30);
+    let before = watched.disk.bytes_read();
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    let id = engine.stream_id("$G", "S").expect("the stream");
+    engine.replicate_stream(id, *now, world).expect("synced");
+    engine.release_replica(id, *now, world);
+    let read = watched.disk.bytes_read() - before;
+    assert!(read < 50_000, "{read} bytes");
+    let response = watched.bench.request_in("$G", "S", &header(0), "x");
+    assert_eq!(response, [r#"{"stream":"S","seq":1,"duplicate": true}"#]);
+}
+
+#[test]
+fn a_replica_applies_removals_without_syncing_outside_jobs() {
+    use crate::store::PurgeRequest;
+    use crate::store::deletes::ReplicatedState;
+    use crate::store::filter::SubjectFilter;
+    use crate::types::StreamSequence;
+
+    /// Returns whether the change is applied; otherwise it is repeated.
+    type Change = fn(&mut Shard, u64, Timestamp, &mut World) -> bool;
+    const FOURTH: StreamSequence = StreamSequence::new(4);
+    let changes: [Change; 4] = [
+        |engine, id, now, out| {
+            engine.remove_committed(id, FOURTH, true, now, out) == Ok(Some(Ok(())))
+        },
+        |engine, id, now, out| {
+            engine.remove_committed(id, FOURTH, false, now, out) == Ok(Some(Ok(())))
+        },
+        |engine, id, now, _| {
+            let purge = PurgeRequest { filter: SubjectFilter::All, below: FOURTH, keep: 0 };
+            engine.purge_committed(id, purge, now).is_ok()
+        },
+        |engine, id, now, _| {
+            let state =
+                ReplicatedState { first: FOURTH, last: FOURTH.next(), ..Default::default() };
+            engine.follow_snapshot(id, &state, now) == Some(Ok(()))
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut watched = Watched::new();
+        watched.bench.create("S", r#","max_msgs":3"#);
+        (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        let id = engine.stream_id("$G", "S").expect("the stream");
+        engine.replicate_stream(id, *now, world).expect("synced");
+        engine.lead_stream(id, true, *now, world);
+        let work = watched.under_lock(|watched| {
+            let is_applied = (0..2).any(|_| {
+                watched.settle();
+                let Bench { engine, world, now, .. } = &mut watched.bench;
+                change(engine, id, *now, world)
+            });
+            assert!(is_applied, "change {number}");
+        });
+        assert_eq!(work.syncs, 0, "change {number}");
+        let state = watched.bench.engine.state_of_stream(id).expect("the stream");
+        assert_eq!(state.messages, 2, "change {number}");
+    }
+}
+
+#[test]
+fn an_update_that_the_store_has_taken_is_not_refused_for_limits_that_came_later() {
+    let mut bench = Bench::new();
+    bench.create("s", "");
+    let update = r#"{"name":"s","max_bytes":100000}"#;
+    bench.publish_in("$G", "$JS.API.STREAM.UPDATE.s", "updated", "", update);
+    let facts = AccountSpec {
+        name: "$G".to_owned(),
+        limits: tiers(AccountLimits {
+            storage_max_stream_bytes: 1_000,
+            ..AccountLimits::UNLIMITED
+        }),
+        is_system: false,
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
+    };
+    bench.engine.set_account(facts, bench.now, &mut bench.world).expect("there is room");
+    bench.settle();
+    assert!(!bench.sent_to("updated")[0].contains("error"), "{:?}", bench.sent_to("updated"));
+    assert_eq!(bench.api("STREAM.INFO.s", "")["config"]["max_bytes"], 100_000);
+}
+
+#[test]
+fn snapshots_beyond_the_limit_are_refused_before_they_make_files() {
+    const STREAMS: usize = 20;
+    let mut bench = Bench::new();
+    for number in 0..STREAMS {
+        bench.create(&format!("s{number}"), "");
+    }
+    for number in 0..STREAMS {
+        let subject = format!("$JS.API.STREAM.SNAPSHOT.s{number}");
+        bench.publish_in("$G", &subject, "started", "", r#"{"deliver_subject":"archive"}"#);
+    }
+    let refused = bench.sent_to("started");
+    assert_eq!(
+        refused.iter().filter(|response| response.contains("too many snapshots")).count(),
+        4
+    );
+    for job in bench.start_commit() {
+        job.run();
+        bench.engine.finish(&job, bench.now, &mut bench.world);
+    }
+    assert_eq!(
+        bench.sent_to("started").iter().filter(|response| !response.contains("error")).count(),
+        16
+    );
+}
+
+#[test]
+fn jobs_create_the_files_of_streams_and_consumers() {
+    let mut watched = Watched::new();
+    let consumer = r#"{"stream_name":"S","config":{"durable_name":"c"}}"#;
+    for (call, body) in [("STREAM.CREATE.S", r#"{"name":"S"}"#), ("CONSUMER.CREATE.S.c", consumer)]
+    {
+        let work = watched.under_lock(|watched| watched.ask(call, body));
+        assert_eq!(work.calls, 0, "{call}");
+    }
+    assert!(!watched.bench.got("answer").concat().contains("error"));
+    assert!(watched.disk.exists("/js/$G/streams/S/obs/c/meta.inf".as_ref()));
+}
+
+#[test]
+fn requests_about_a_stream_wait_in_order_while_its_files_are_created() {
+    let mut watched = Watched::new();
+    let long = format!(r#"{{"name":"S"{}}}"#, " ".repeat(crate::shard::scheduler::job::LONG_BODY));
+    let requests = [
+        ("STREAM.CREATE.S", long.as_str(), 0),
+        ("STREAM.CREATE.S", long.as_str(), 0),
+        ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
+        ("STREAM.CREATE.U", r#"{"name":"U","subjects":["T"]}"#, 10065),
+        ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
+        ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":1}"#, 10058),
+        ("STREAM.DELETE.T", "", 0),
+        ("STREAM.INFO.T", "", 10059),
+        ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":2}"#, 0),
+        ("STREAM.UPDATE.T", r#"{"name":"T","max_msgs":3}"#, 0),
+    ];
+    for (n, (call, body, _)) in requests.iter().enumerate() {
+        watched.bench.publish_in("$G", &format!("$JS.API.{call}"), &format!("r{n}"), "", body);
+    }
+    watched.settle();
+    for (n, (call, _, expected)) in requests.iter().enumerate() {
+        let responses = watched.bench.got(&format!("r{n}"));
+        let codes = responses.iter().map(|json| code(&serde_json::from_str(json).expect("JSON")));
+        assert_eq!(codes.collect::<Vec<_>>(), [*expected], "{n}: {call}");
+    }
+    assert_eq!(watched.bench.api("STREAM.INFO.T", "")["config"]["max_msgs"], 3);
+    assert_eq!(watched.bench.engine.waiting_bytes, 0);
+    assert!(watched.bench.engine.waiting_by_name.is_empty());
+}
+
+#[test]
+fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {
+    let mut watched = Watched::new();
+    watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
+    watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
+    let jobs = watched.bench.start_commit();
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    engine.remove_account("$G", *now, world);
+    watched.bench.finish(&jobs);
+    watched.settle();
+    let engine = &watched.bench.engine;
+    assert!(engine.streams.values().next().is_none() && !engine.catalog.is_assigned("$G", "S"));
+    assert_eq!(engine.waiting_bytes, 0);
+}
+
+#[test]
+fn a_purge_of_the_account_takes_the_stream_whose_files_are_being_created() {
+    let disk = Arc::new(SimDisk::new(1));
+    let accounts = [("$G", tiers(AccountLimits::UNLIMITED)), ("$SYS", None)];
+    let mut bench = Bench::with(disk.clone(), settings(), &accounts);
+    bench.publish_in("$G", "$JS.API.STREAM.CREATE.S", "", "", r#"{"name":"S"}"#);
+    let purged = bench.request_in("$SYS", "$JS.API.ACCOUNT.PURGE.$G", "", "");
+    assert!(purged.concat().contains(r#""initiated":true"#), "{purged:?}");
+    assert!(!bench.engine.has_streams("$G") && !disk.exists("/js/$G".as_ref()));
+}
+
+#[test]
+fn a_consumer_that_is_refused_after_its_files_were_created_leaves_none() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", "");
+    watched.bench.consumer("S", "first", "");
+    watched.ask("CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#);
+    let limits = AccountLimits { max_consumers: 1, ..AccountLimits::UNLIMITED };
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    engine.set_account(facts("$G", tiers(limits)), *now, world).expect("admitted");
+    watched.settle();
+    assert!(watched.bench.got("answer").concat().contains("10026"));
+    assert!(!watched.disk.exists("/js/$G/streams/S/obs/c".as_ref()));
+}
+
+#[test]
+fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue() {
+    let settings = Settings { info_queue_limit: 3, ..settings() };
+    let accounts = ["A", "B"].map(|name| (name, tiers(AccountLimits::UNLIMITED)));
+    let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &accounts);
+    for account in ["A", "B"] {
+        (0..5).for_each(|_| bench.publish_in(account, "$JS.API.INFO", account, "", ""));
+    }
+    assert_eq!((bench.got("A").len(), bench.got("B").len()), (3, 3));
+}
+
+/// Messages in a stream of three blocks. They take turns at 50 subjects, and the first has the subject `S.0`.
+const STORED: usize = 100;
+
+/// A stream whose blocks are neither loaded nor marked, as after a start.
+fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
+    let Watched { mut bench, disk, .. } = Watched::new();
+    bench.create("S", &format!(r#","subjects":["S.*"],"allow_direct":true{config}"#));
+    prepare(&mut bench);
+    for number in 0..STORED {
+        let payload = format!("{number:04}").repeat(25_000);
+        bench.request(&format!("S.{}", number % 50), &payload);
+        bench.now = bench.now.saturating_add(Duration::from_secs(1));
+    }
+    bench.engine.stop(bench.now, &mut bench.world);
+    drop(bench);
+    Watched::restarted(disk)
+}
+
+/// Messages of 100 KB that fill a block of 4 MiB.
+const IN_BLOCK: u64 = 42;
+
+/// Stores about `count` blocks of 4 MiB under the subject `S.0`.
+fn add_blocks(bench: &mut Bench, count: u64) {
+    (0..count * IN_BLOCK).for_each(|_| drop(bench.request("S.0", &"x".repeat(100_000))));
+}
+
+impl Watched {
+    /// Starts after the duplicate window has passed, so that no message is read for its id.
+    fn restarted(disk: Arc<SimDisk>) -> Watched {
+        let (accounts, later) = ([("$G", tiers(AccountLimits::UNLIMITED))], 1_700_010_000);
+        let bench =
+            Bench::started(disk.clone(), settings(), &accounts, Timestamp::from_seconds(later));
+        Watched { bench, disk, in_jobs: DiskWork::default() }
+    }
+
+    /// Checks that `action` has a job load a block, and itself reads no more than a few windows.
+    fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
+        let work = self.under_lock(action);
+        assert!(work.bytes_read < 1 << 20, "{what}: {work:?}");
+        assert!(self.in_jobs.bytes_read > 1 << 20, "{what} needed no block");
+    }
+
+    /// The numbers that the payloads sent to `to` begin with.
+    fn numbers(&self, to: &str) -> Vec<usize> {
+        let sent = self.bench.world.sent.iter().filter(|(subject, ..)| subject == to);
+        sent.filter_map(|(.., body)| str::from_utf8(body.get(..4)?).ok()?.parse().ok()).collect()
+    }
+}
+
+#[test]
+fn gets_load_blocks_only_in_jobs() {
+    let gets: [(&str, &[usize]); 6] = [
+        (r#"{"seq":30}"#, &[29]),
+        (r#"{"last_by_subj":"S.7"}"#, &[57]),
+        (r#"{"seq":20,"next_by_subj":"S.7"}"#, &[57]),
+        (r#"{"start_time":"2023-11-14T22:13:50Z"}"#, &[30]),
+        (r#"{"seq":2,"batch":5,"next_by_subj":"*.7"}"#, &[7, 57]),
+        (r#"{"multi_last":["S.7","S.45"],"up_to_seq":60}"#, &[45, 57]),
+    ];
+    let disk = cold_stream(r#","max_msgs_per_subject":2"#, |_| {}).disk;
+    let started = || Watched::restarted(Arc::new(disk.fork(2)));
+    for (body, expected) in gets {
+        let mut watched = started();
+        watched.check_loads_in_jobs(body, |watched| watched.ask("DIRECT.GET.S", body));
+        assert_eq!(watched.numbers("answer"), expected, "{body}");
+        if let [number] = expected {
+            let mut watched = started();
+            watched.check_loads_in_jobs(body, |watched| watched.ask("STREAM.MSG.GET.S", body));
+            let response: Value =
+                serde_json::from_str(&watched.bench.got("answer")[0]).expect("JSON");
+            assert_eq!(response["message"]["seq"], number + 1, "{body}");
+        }
+    }
+}
+
+#[test]
+fn publishes_load_blocks_only_in_jobs_and_keep_their_order() {
+    let expects = "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 58\r\n\r\n";
+    let cases = [
+        (r#","max_msgs_per_subject":2"#, "", STORED),
+        (r#","max_msgs":100"#, "", STORED),
+        (r#","max_msgs_per_subject":9"#, expects, STORED + 2),
+    ];
+    for (config, header, left) in cases {
+        let mut watched = cold_stream(config, |_| {});
+        watched.check_loads_in_jobs(config, |watched| {
+            watched.bench.publish_in("$G", "S.7", "first", header, "x");
+            watched.bench.publish_in("$G", "S.45", "second", "", "x");
+        });
+        assert_eq!(watched.bench.got("first"), [r#"{"stream":"S","seq":101}"#], "{config}");
+        assert_eq!(watched.bench.got("second"), [r#"{"stream":"S","seq":102}"#], "{config}");
+        assert_eq!(watched.messages(), left, "{config}");
+    }
+}
+
+#[test]
+fn a_consumer_and_its_acknowledgements_load_blocks_only_in_jobs() {
+    let consumer = |bench: &mut Bench| drop(bench.consumer("S", "c", r#","filter_subject":"*.7""#));
+    let mut watched = cold_stream(r#","retention":"workqueue""#, consumer);
+    watched.bench.world.listeners.push("answer".to_owned());
+    // Starting the consumer may have loaded blocks.
+    watched.bench.after(60);
+    watched.check_loads_in_jobs("pull", |watched| watched.ask("CONSUMER.MSG.NEXT.S.c", "2"));
+    assert_eq!(watched.numbers("answer"), [7, 57]);
+
+    let consumer = |bench: &mut Bench| drop(bench.consumer("S", "c", ""));
+    let mut watched = cold_stream(r#","retention":"workqueue""#, consumer);
+    watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
+    let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
+    watched.check_loads_in_jobs("acknowledgement", |watched| {
+        watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
+    });
+    assert_eq!(watched.messages(), STORED - 1);
+}
+
+#[test]
+fn an_atomic_batch_loads_blocks_only_in_jobs() {
+    let mut watched = cold_stream(r#","allow_atomic":true,"max_msgs_per_subject":2"#, |_| {});
+    let members = [
+        ("S.7", "Nats-Expected-Last-Subject-Sequence: 58"),
+        ("S.1", "A: b"),
+        ("S.45", "Nats-Batch-Commit: 1"),
+    ];
+    watched.check_loads_in_jobs("batch", |watched| {
+        for (number, (subject, line)) in (1..).zip(members) {
+            let header = format!(
+                "NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n{line}\r\n\r\n"
+            );
+            watched.bench.publish_in("$G", subject, "answer", &header, "x");
+        }
+    });
+    let response = watched.bench.got("answer").pop().expect("an answer");
+    assert!(response.contains(r#""seq":103"#), "{response}");
+    assert_eq!(watched.messages(), STORED);
+}
+
+/// The permission to load a block was left over from the first one, and used for the second.
+#[test]
+fn an_atomic_batch_loads_one_block_after_the_other_in_jobs() {
+    let mut watched = cold_stream(r#","allow_atomic":true,"max_msgs_per_subject":9"#, |_| {});
+    watched.check_loads_in_jobs("batch", |watched| {
+        for (number, subject, rest) in [(1, "S.7", "58"), (2, "S.45", "96\r\nNats-Batch-Commit: 1")]
+        {
+            let header = format!(
+                "NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n\
+                 Nats-Expected-Last-Subject-Sequence: {rest}\r\n\r\n"
+            );
+            watched.bench.publish_in("$G", subject, "answer", &header, "x");
+        }
+    });
+    assert_eq!(watched.messages(), STORED + 2);
+}
+
+#[test]
+fn a_dead_letter_loads_its_block_in_a_job() {
+    let consumer = |bench: &mut Bench| {
+        bench.create("D", r#","storage":"memory""#);
+        bench.consumer("S", "c", r#","metadata":{"dead_letter_subject":"D"}"#);
+    };
+    let mut watched = cold_stream("", consumer);
+    watched.bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "60");
+    let sent = watched.bench.world.sent.iter().map(|(_, reply, ..)| reply);
+    let ack = sent.filter(|reply| reply.starts_with("$JS.ACK.")).nth(29).cloned();
+    watched.bench.engine.stop(watched.bench.now, &mut watched.bench.world);
+    let mut watched = Watched::restarted(watched.disk);
+    watched.bench.world.listeners.push("D".to_owned());
+    watched.check_loads_in_jobs("TERM", |watched| {
+        watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+TERM");
+    });
+    assert_eq!(watched.numbers("D"), [29]);
+}
+
+#[test]
+fn a_block_that_cannot_be_loaded_holds_no_publish_back_for_good() {
+    let mut watched = cold_stream(r#","max_msgs":100"#, |_| {});
+    watched.disk.set_descriptors(Some(0));
+    watched.under_lock(|watched| watched.bench.publish_in("$G", "S.7", "answer", "", "x"));
+    assert_eq!(watched.bench.got("answer").len(), 1);
+}
+
+/// A reader that needed a task for each block had the store lent again before anything that waited was served.
+#[test]
+fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
+    let readers = [
+        ("CONSUMER.MSG.NEXT.S.slow", r#"{"batch":100,"no_wait":true}"#),
+        ("DIRECT.GET.S", r#"{"seq":1,"batch":100,"next_by_subj":"*.*"}"#),
+    ];
+    for (call, body) in readers {
+        let mut watched = cold_stream(r#","retention":"interest""#, |bench| {
+            bench.consumer("S", "slow", r#","filter_subject":"*.*""#);
+            bench.consumer("S", "other", "");
+        });
+        watched.bench.world.listeners.extend(["answer", "other"].map(str::to_owned));
+        watched.ask(call, body);
+        let mut is_sent = false;
+        while watched.bench.got("stored").is_empty() || watched.numbers("other").is_empty() {
+            watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+            let jobs = watched.bench.start_commit();
+            if !jobs.is_empty() && !std::mem::replace(&mut is_sent, true) {
+                watched.bench.publish_in(
+                    "$G",
+                    "$JS.API.CONSUMER.MSG.NEXT.S.other",
+                    "other",
+                    "",
+                    "1",
+                );
+                watched.bench.publish_in("$G", "S.0", "stored", "", "x");
+            }
+            jobs.iter().for_each(|job| watched.run(job));
+        }
+        assert!(watched.numbers("answer").len() < STORED / 2, "{call}");
+        watched.settle();
+        assert_eq!(watched.numbers("answer"), Vec::from_iter(0..STORED), "{call}");
+    }
+}
+
+#[test]
+fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
+    let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
+        bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
+        bench.request("S.rare", "first");
+        // One task searches a block or two, so three blocks would be too few.
+        add_blocks(bench, 2);
+    });
+    watched.bench.request("S.rare", "last");
+    watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
+    watched.bench.world.listeners.push("answer".to_owned());
+    watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    let last = |watched: &Watched| watched.bench.engine.stream(id).map(|s| s.last_sequence());
+    let (before, mut tasks) = (last(&watched), 0);
+    while last(&watched) == before {
+        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+        for job in watched.bench.start_commit() {
+            tasks += 1;
+            if tasks == 1 {
+                watched.bench.publish_in("$G", "S.0", "", "", "x");
+            }
+            watched.run(&job);
+        }
+    }
+    assert!(tasks <= 2 && watched.bench.got("answer").is_empty(), "{tasks} tasks came first");
+    watched.settle();
+    assert_eq!(watched.bench.got("answer"), ["last"]);
+}
+
+#[test]
+fn a_get_of_one_block_does_not_wait_for_long_tasks() {
+    let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
+    (0..4).for_each(|_| watched.bench.engine.spawn_free("$G", ()));
+    assert_eq!(watched.bench.start_commit().len(), 2);
+    watched.ask("DIRECT.GET.S", r#"{"seq":1,"next_by_subj":"*.7"}"#);
+    watched.settle();
+    assert_eq!(watched.numbers("answer"), [7]);
+}
+
+/// The reply went on in later turns. A put removed a listed message meanwhile, and the reply ended with 404.
+#[test]
+fn the_last_messages_of_many_subjects_are_those_of_one_moment() {
+    let mut watched = cold_stream(r#","max_msgs_per_subject":1"#, |_| {});
+    watched.ask("DIRECT.GET.S", r#"{"multi_last":["S.*"]}"#);
+    watched.bench.publish_in("$G", "S.49", "stored", "", "x");
+    watched.settle();
+    assert_eq!(watched.numbers("answer"), Vec::from_iter(STORED / 2..STORED));
+    assert_eq!(watched.bench.got("stored").len(), 1);
+}
+
+/// A cluster applies entries right after each turn of the engine, and so took the store every time.
+#[test]
+fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
+    const BLOCKS: u64 = 10;
+    let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
+        bench.consumer("S", "c", r#","filter_subject":"*.7""#);
+        add_blocks(bench, BLOCKS);
+    });
+    watched.bench.world.listeners.push("answer".to_owned());
+    watched.bench.after(60);
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
+    // The consumer searches from the first block on, and the replica's entries need one block each from the last on.
+    let mut entries = (0..BLOCKS).rev().map(|n| StreamSequence::new(n * IN_BLOCK + 5)).peekable();
+    let mut borrowers = String::new();
+    while borrowers.len() < 5 {
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        engine.work(*now, world);
+        let borrower = if engine.can_apply(id) { 'r' } else { 'c' };
+        while engine.can_apply(id)
+            && entries
+                .next_if(|n| !engine.awaits_prefetch(id, Access::Read(*n), *now, world))
+                .is_some()
+        {}
+        if !engine.can_apply(id) {
+            borrowers.push(borrower);
+        }
+        watched.bench.start_commit().iter().for_each(|job| watched.run(job));
+    }
+    assert!(["rcrcr", "crcrc"].contains(&borrowers.as_str()), "{borrowers}");
+}
+
+/// Each get had the store lent before the maintenance was started, which then gave up.
+#[test]
+fn messages_expire_while_one_get_after_the_other_needs_a_task() {
+    const BLOCKS: u64 = 6;
+    let config = r#","retention":"workqueue","max_age":10100000000000"#;
+    let mut watched = cold_stream(config, |bench| add_blocks(bench, BLOCKS));
+    for block in 0..BLOCKS {
+        let body = format!(r#"{{"seq":{},"next_by_subj":"*.0"}}"#, block * IN_BLOCK + 5);
+        watched.ask("DIRECT.GET.S", &body);
+    }
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    watched.bench.now = watched.bench.now.saturating_add(Duration::from_secs(110));
+    while watched.bench.engine.stream(id).is_some_and(|s| s.state().messages > STORED as u64) {
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        engine.tick(*now, world);
+        engine.work(*now, world);
+        watched.bench.start_commit().iter().for_each(|job| watched.run(job));
+    }
+    assert!(watched.bench.got("answer").len() <= 3);
+    watched.settle();
+    assert_eq!(watched.bench.got("answer").len(), BLOCKS as usize);
+}
+
+#[test]
+fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
+    let mut bench = Bench::new();
+    bench.create("S", r#","allow_direct":true,"storage":"memory""#);
+    (0..2).for_each(|_| drop(bench.request("S", &"x".repeat(300_000))));
+    let get = |bench: &mut Bench, reply: &str, body: &str| {
+        bench.world.sent.clear();
+        bench.publish_in("$G", "$JS.API.DIRECT.GET.S", reply, "", body);
+        String::from_utf8_lossy(&bench.world.sent[0].2).contains("429 Too Many Requests")
+    };
+    let batch = r#"{"seq":1,"batch":2}"#;
+    get(&mut bench, "nobody", batch);
+    assert!(bench.world.sent.len() == 1 && !bench.engine.has_work());
+
+    assert!((0..MAX_UNFINISHED).all(|_| !get(&mut bench, "answer", batch)));
+    assert!(get(&mut bench, "answer", batch) && !get(&mut bench, "answer", r#"{"seq":1}"#));
+    assert!(!bench.engine.is_congested());
+    bench.world.is_turn_over = true;
+    (0..=MAX_UNFINISHED).for_each(|_| {
+        bench.engine.work(bench.now, &mut bench.world);
+        bench.world.sent.clear();
+    });
+    assert!(!get(&mut bench, "answer", batch));
+}
+
+/// A turn that ended among the readers left the stream before some of them in the queue, and one took the store again.
+#[test]
+fn a_refused_replica_has_the_store_before_the_next_reader() {
+    let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
+        bench.consumer("S", "a", r#","filter_subject":"*.7""#);
+        bench.consumer("S", "b", r#","filter_subject":"*.8""#);
+        add_blocks(bench, 4);
+    });
+    watched.bench.world.listeners.push("answer".to_owned());
+    watched.bench.after(60);
+    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    watched.ask("CONSUMER.MSG.NEXT.S.a", "1");
+    watched.ask("CONSUMER.MSG.NEXT.S.b", "1");
+    while watched.bench.engine.can_apply(id) {
+        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+    }
+    watched.bench.start_commit().iter().for_each(|job| watched.run(job));
+    let Bench { engine, world, now, .. } = &mut watched.bench;
+    let entry = Access::Read(StreamSequence::new(3 * IN_BLOCK + 5));
+    world.is_turn_over = true;
+    engine.work(*now, world);
+    assert!(engine.awaits_prefetch(id, entry, *now, world) && engine.can_apply(id));
+    world.is_turn_over = false;
+    engine.work(*now, world);
+    assert!(engine.can_apply(id), "a reader has the store again");
+}
+
+impl Watched {
+    /// Publishes a traced message to `S`. The receiver gets the error text of its trace.
+    fn trace(
+        &mut self,
+        subject: &str,
+        lines: &str,
+        only: bool,
+    ) -> mpsc::Receiver<(String, String)> {
+        let (sender, receiver) = mpsc::channel();
+        let trace = Trace::new(only, move |stream, traced| {
+            sender.send((stream.to_owned(), traced.error.clone())).expect("the test listens");
+        });
+        let message = Incoming {
+            subject: Bytes::copy_from_slice(subject.as_bytes()),
+            reply: Bytes::from_static(b"answer"),
+            header: format!("NATS/1.0\r\n{lines}\r\n\r\n").into(),
+            payload: Bytes::from_static(b"x"),
+        };
+        let Bench { engine, world, now, .. } = &mut self.bench;
+        let target = Target::Publish(engine.stream_id("$G", "S").expect("the stream"));
+        engine.received_traced(target, message, trace, *now, world);
+        receiver
+    }
+}
+
+/// What a trace was told about the stream `S`.
+fn error_of(trace: &mpsc::Receiver<(String, String)>) -> String {
+    let (stream, error) = trace.try_recv().expect("a report");
+    assert_eq!(stream, "S");
+    error
+}
+
+/// The second trace had no outcome, because the store was lent.
+#[test]
+fn traced_messages_wait_for_blocks_in_order_and_keep_their_outcomes() {
+    let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
+    let mut traces = Vec::new();
+    watched.check_loads_in_jobs("traced", |watched| {
+        for only in [true, false, false] {
+            traces.push(watched.trace("S.7", "Nats-Expected-Last-Subject-Sequence: 58", only));
+        }
+    });
+    let errors: Vec<String> = traces.iter().map(error_of).collect();
+    assert_eq!(errors, ["", "", "last sequence by subject mismatch: 58 vs 101"]);
+}
+
+#[test]
+fn a_task_finds_the_last_message_of_a_wildcard_for_a_traced_message() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","subjects":["S.*"]"#);
+    (0..1_000).for_each(|n| watched.bench.publish_in("$G", &format!("S.{n}"), "", "", "x"));
+    watched.settle();
+    let lines = "Nats-Expected-Last-Subject-Sequence: 1000\r\n\
+                 Nats-Expected-Last-Subject-Sequence-Subject: S.*";
+    let traces = [true, false, true].map(|only| watched.trace("S.0", lines, only));
+    assert!(traces[0].try_recv().is_err(), "the lookup has not run");
+    watched.settle();
+    let errors = traces.each_ref().map(error_of);
+    assert_eq!(errors, ["", "", "last sequence by subject mismatch: 1000 vs 1001"]);
+}
+
+#[test]
+fn a_trace_is_told_when_its_stream_is_deleted_first() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", "");
+    watched.ask("STREAM.PURGE.S", "");
+    watched.ask("STREAM.DELETE.S", "");
+    let trace = watched.trace("S", "A: b", false);
+    watched.settle();
+    assert_eq!(trace.try_iter().collect::<Vec<_>>(), [Default::default()]);
+}
+
+fn encrypted() -> Settings {
+    let keys = Keys { current: "s3cret".to_owned(), previous: String::new(), cipher: Cipher::Aes };
+    Settings { keys: Some(keys), ..settings() }
+}
+
+#[test]
+fn a_traced_batch_of_an_encrypted_stream_syncs_only_in_jobs() {
+    for (last, error, messages) in [("A: b", "", 2), ("Nats-Expected-Stream: T", "not match", 0)] {
+        let mut watched = Watched::with(encrypted());
+        watched.bench.create("S", r#","allow_atomic":true"#);
+        let mut traces = Vec::new();
+        let work = watched.under_lock(|watched| {
+            for rest in ["1".to_owned(), format!("2\r\nNats-Batch-Commit: 1\r\n{last}")] {
+                let lines = format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {rest}");
+                traces.push(watched.trace("S", &lines, false));
+            }
+        });
+        assert_eq!((work.syncs, error_of(&traces[0])), (0, String::new()));
+        let told = error_of(&traces[1]);
+        assert!(told.contains(error) && told.is_empty() == error.is_empty(), "{told}");
+        assert_eq!(watched.messages(), messages);
+    }
+}
+
+#[test]
+fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
+    let mut watched = Watched::with(encrypted());
+    // The low limit gives the stream its smallest blocks, and each message fills one.
+    watched.bench.create("S", r#","max_bytes":100000"#);
+    let work = watched.under_lock(|watched| {
+        (0..4).for_each(|_| watched.bench.publish_in("$G", "S", "", "", "x".repeat(20_000)));
+    });
+    assert_eq!((work.syncs, watched.messages()), (0, 4.into()));
+}
+
+/// Each commit read and verified a whole block in its step, to erase the acknowledged message in place.
+#[test]
+fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
+    let mut watched = Watched::new();
+    watched.bench.create("S", r#","retention":"workqueue","max_bytes":100000"#);
+    watched.bench.consumer("S", "c", r#","mem_storage":true"#);
+    let body = "x".repeat(9_000);
+    (0..10).for_each(|_| assert!(watched.bench.stores("S", &body)));
+    watched.disk.set_reports_room(true);
+    watched.disk.fill_up();
+    watched.tick_after(2);
+    assert!(!watched.bench.stores("S", &body.repeat(10)));
+    for left in (0..10).rev() {
+        watched.bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+        let ack = watched.bench.world.sent.last().map(|(_, reply, ..)| reply.clone());
+        let work = watched.under_lock(|watched| {
+            watched.bench.publish_in("$G", &ack.expect("a delivery"), "", "", "+ACK");
+            watched.bench.publish_in("$G", "S", "", "", body.repeat(10));
+            watched.settle();
+            watched.tick_after(2);
+        });
+        assert_eq!((work.syncs, work.bytes_read), (0, 0), "{left} left");
+        assert_eq!(watched.messages(), left);
+        watched.disk.fill_up();
+    }
+    let after_power_loss = |disk: &SimDisk| {
+        let disk = Arc::new(disk.fork(1));
+        disk.power_loss();
+        disk.set_capacity(None);
+        let state = Bench::on(disk).api("STREAM.INFO.S", "")["state"].clone();
+        [&state["messages"], &state["last_seq"]].map(Value::as_u64)
+    };
+    // The last record alone tells the last sequence, so it stays until a tombstone fits.
+    assert_eq!(after_power_loss(&watched.disk), [Some(1), Some(10)]);
+    watched.disk.set_capacity(None);
+    assert_eq!(watched.under_lock(|watched| watched.tick_after(2)).syncs, 0);
+    assert_eq!(after_power_loss(&watched.disk), [Some(0), Some(10)]);
+    assert!(watched.bench.stores("S", &body));
+}

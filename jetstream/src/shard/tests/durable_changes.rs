@@ -1,0 +1,224 @@
+//! Requests that change what is stored: the engine goes on while they wait for the disk, and what
+//! they answered survives a power loss.
+
+use super::*;
+
+/// A server with a stream in files that has messages and a consumer, and one in memory.
+fn bench(disk: &Arc<SimDisk>) -> Bench {
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", r#","subjects":["s.*"]"#);
+    bench.create("M", r#","storage":"memory""#);
+    bench.consumer("S", "c", "");
+    for subject in ["s.a", "s.b", "s.a"] {
+        bench.request(subject, "x");
+    }
+    bench
+}
+
+/// How many syncs there were.
+fn syncs(disk: &SimDisk) -> u64 {
+    disk.sync_counts().files + disk.sync_counts().directories
+}
+
+#[test]
+fn requests_wait_for_the_disk_beside_the_engine() {
+    let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
+    let durable = |name: &str, rest: &str| {
+        let config = format!(r#"{{"durable_name":"{name}","ack_policy":"explicit"{rest}}}"#);
+        format!(r#"{{"stream_name":"S","config":{config}}}"#)
+    };
+    let (new, changed) = (durable("d", ""), durable("c", r#","description":"new""#));
+    // The request; what is asked after a power loss, and a part of the reply.
+    let requests = [
+        ("STREAM.CREATE.N", r#"{"name":"N"}"#, "STREAM.INFO.N", r#""name":"N""#),
+        ("STREAM.UPDATE.S", update, "STREAM.INFO.S", r#""description":"new""#),
+        ("STREAM.PURGE.S", "", "STREAM.INFO.S", r#""messages":0"#),
+        ("STREAM.PURGE.S", r#"{"filter":"s.a"}"#, "STREAM.INFO.S", r#""messages":1"#),
+        ("STREAM.PURGE.S", r#"{"seq":3}"#, "STREAM.INFO.S", r#""first_seq":3"#),
+        ("STREAM.MSG.DELETE.S", r#"{"seq":2,"no_erase":true}"#, "STREAM.INFO.S", r#""messages":2"#),
+        ("STREAM.DELETE.S", "", "STREAM.INFO.S", r#""err_code":10059"#),
+        ("CONSUMER.CREATE.S.d", &new, "CONSUMER.INFO.S.d", r#""name":"d""#),
+        ("CONSUMER.CREATE.S.c", &changed, "CONSUMER.INFO.S.c", r#""description":"new""#),
+        (
+            "CONSUMER.PAUSE.S.c",
+            r#"{"pause_until":"2099-01-01T00:00:00Z"}"#,
+            "CONSUMER.INFO.S.c",
+            r#""pause_until":"2099"#,
+        ),
+    ];
+    for (number, (call, body, question, expected)) in requests.into_iter().enumerate() {
+        let disk = Arc::new(SimDisk::new(number as u64));
+        let mut bench = bench(&disk);
+        let before = syncs(&disk);
+        bench.publish_in("$G", &format!("$JS.API.{call}"), "answer", "", body);
+        let mut jobs = bench.start_commit();
+        assert_eq!(syncs(&disk), before, "{call} {body}: the engine waited for the disk");
+        assert!(!jobs.is_empty(), "{call} {body}: nothing is made durable");
+        bench.publish_in("$G", "M", "other", "", "x");
+        bench.start_commit();
+        assert_eq!(bench.got("other").len(), 1, "{call} {body}: others wait");
+        while !jobs.is_empty() {
+            assert_eq!(
+                bench.got("answer"),
+                [""; 0],
+                "{call} {body}: answered before it is durable"
+            );
+            bench.finish(&jobs);
+            jobs = bench.start_commit();
+            // The power fails before the files of a deleted stream are unlinked.
+            jobs.retain(|job| !matches!(job.owner, commit::group_commit::Owner::Removal(_)));
+        }
+        let response = bench.got("answer").concat();
+        assert!(
+            response.contains("response") && !response.contains("error"),
+            "{call} {body}: {response}"
+        );
+        drop(bench);
+        disk.power_loss();
+        let found = Bench::on(disk).request(&format!("$JS.API.{question}"), "");
+        assert!(found.contains(expected), "{call} {body}: {found}");
+    }
+}
+
+#[test]
+fn consumers_that_do_not_outlive_their_use_are_made_without_a_sync() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = bench(&disk);
+    let before = syncs(&disk);
+    let body = r#"{"stream_name":"S","config":{"name":"e","ack_policy":"explicit"}}"#;
+    let response = bench.api("CONSUMER.CREATE.S.e", body);
+    assert_eq!(response["name"], "e");
+    assert_eq!(syncs(&disk), before);
+    // The server may be killed all the same.
+    drop(bench);
+    let mut bench = Bench::on(disk);
+    assert_eq!(bench.api("CONSUMER.INFO.S.e", "")["name"], "e");
+}
+
+#[test]
+fn a_consumer_is_told_of_when_its_stream_is_durable() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.publish_in("$G", "$JS.API.STREAM.CREATE.N", "stream", "", r#"{"name":"N"}"#);
+    let of_stream = bench.start_commit();
+    let body = r#"{"stream_name":"N","config":{"durable_name":"d","ack_policy":"explicit"}}"#;
+    bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.N.d", "consumer", "", body);
+    let of_consumer = bench.start_commit();
+    bench.finish(&of_consumer);
+    assert_eq!(bench.got("consumer"), [""; 0]);
+    bench.finish(&of_stream);
+    bench.settle();
+    assert_eq!((bench.got("stream").len(), bench.got("consumer").len()), (1, 1));
+}
+
+#[test]
+fn a_change_that_cannot_be_made_durable_is_answered_with_an_error() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = bench(&disk);
+    let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
+    bench.publish_in("$G", "$JS.API.STREAM.UPDATE.S", "answer", "", update);
+    disk.set_fault(disk.calls(), crate::disk::Fault::FailFromNow);
+    bench.settle();
+    let response = bench.got("answer").concat();
+    assert!(response.contains(r#""error""#), "{response}");
+}
+
+#[test]
+fn streams_that_did_not_change_are_stopped_without_writing() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = bench(&disk);
+    bench.engine.stop(bench.now, &mut bench.world);
+    let mut bench = Bench::on(disk.clone());
+    let before = disk.calls();
+    bench.engine.stop(bench.now, &mut bench.world);
+    assert_eq!(disk.calls(), before);
+    let mut bench = Bench::on(disk);
+    assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 3);
+}
+
+#[test]
+fn a_reset_is_answered_when_it_is_written() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = bench(&disk);
+    let before = syncs(&disk);
+    bench.publish_in("$G", "$JS.API.CONSUMER.RESET.S.c", "answer", "", r#"{"seq":3}"#);
+    assert_eq!((syncs(&disk), bench.got("answer").len()), (before, 0));
+    bench.settle();
+    assert!(bench.got("answer").concat().contains(r#""reset_seq":3"#));
+    drop(bench);
+    disk.power_loss();
+    assert_eq!(Bench::on(disk).api("CONSUMER.INFO.S.c", "")["num_pending"], 1);
+}
+
+/// Power is lost at every call of a creation. Whatever it leaves, the same can be created after it,
+/// and is there after the next loss.
+#[test]
+fn a_creation_that_was_cut_short_can_be_repeated() {
+    let create = |bench: &mut Bench| {
+        let stream = bench.create("N", r#","subjects":["n"]"#);
+        let consumer = bench.consumer("N", "d", r#","deliver_policy":"new""#);
+        [stream, consumer].iter().all(|response| response["error"].is_null())
+    };
+    for number in 0.. {
+        let disk = Arc::new(SimDisk::new(number));
+        let mut bench = bench(&disk);
+        disk.set_fault(disk.calls() + number, crate::disk::Fault::Crash);
+        bench.publish_in("$G", "$JS.API.STREAM.CREATE.N", "", "", r#"{"name":"N"}"#);
+        bench.settle();
+        let body = r#"{"stream_name":"N","config":{"durable_name":"d"}}"#;
+        bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.N.d", "", "", body);
+        bench.settle();
+        let is_over = !disk.is_crashed();
+        drop(bench);
+        disk.power_loss();
+        let mut bench = Bench::on(disk.clone());
+        if bench.api("STREAM.INFO.N", "")["error"].is_null() {
+            bench.api("STREAM.DELETE.N", "");
+        }
+        assert!(create(&mut bench), "call {number}: {:?}", bench.world.log);
+        drop(bench);
+        disk.power_loss();
+        let mut bench = Bench::on(disk);
+        let found = bench.api("STREAM.INFO.N", "");
+        assert_eq!(found["config"]["subjects"][0], "n", "call {number}: {found}");
+        assert_eq!(bench.api("CONSUMER.INFO.N.d", "")["name"], "d", "call {number}");
+        if is_over {
+            assert!(number > 10, "nothing is written");
+            return;
+        }
+    }
+}
+
+/// Who takes down hundreds of consumers waited for a sync of each.
+#[test]
+fn deletions_of_consumers_share_a_sync() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = bench(&disk);
+    for number in 0..50 {
+        bench.consumer("S", &format!("c{number}"), "");
+    }
+    let before = syncs(&disk);
+    for number in 0..50 {
+        let subject = format!("$JS.API.CONSUMER.DELETE.S.c{number}");
+        bench.publish_in("$G", &subject, "deleted", "", "");
+    }
+    bench.settle();
+    assert_eq!(bench.got("deleted").len(), 50);
+    let took = syncs(&disk) - before;
+    assert!(took <= 5, "{took} syncs");
+}
+
+/// The directory of the account was listed for each stream that was deleted.
+#[test]
+fn deleting_a_stream_takes_as_long_beside_many_as_beside_few() {
+    let steps_beside = |others: usize| {
+        let mut bench = Bench::new();
+        for number in 0..others {
+            bench.create(&format!("other{number}"), "");
+        }
+        bench.create("gone", "");
+        crate::util::work_counter::of(|| bench.api("STREAM.DELETE.gone", "")).0
+    };
+    let (few, many) = (steps_beside(2), steps_beside(200));
+    assert!(many < few + 100, "{few} and {many} steps");
+}

@@ -1,0 +1,254 @@
+//! Commits whose disk work is done while the engine goes on.
+
+use super::*;
+use crate::shard::commit::group_commit::Owner;
+
+impl Bench {
+    pub(super) fn start_commit(&mut self) -> Vec<Job> {
+        self.engine.start_commit(self.now, &mut self.world);
+        std::iter::from_fn(|| self.engine.next_job()).collect()
+    }
+
+    /// Runs the tasks that create files, and none of the syncs that follow.
+    pub(super) fn create_files(&mut self) {
+        let is_task = |job: &Job| matches!(job.owner, Owner::LongWork(_));
+        while let Some(at) = self.engine.jobs.iter().position(is_task) {
+            let task = self.engine.jobs.remove(at).expect("found");
+            self.finish(&[task]);
+        }
+    }
+
+    pub(super) fn finish(&mut self, jobs: &[Job]) {
+        for job in jobs {
+            job.run();
+            self.engine.finish(job, self.now, &mut self.world);
+        }
+    }
+
+    fn work(&mut self) {
+        while self.engine.has_work() {
+            self.engine.work(self.now, &mut self.world);
+        }
+    }
+
+    /// What was sent to a subject so far.
+    pub(super) fn got(&self, subject: &str) -> Vec<String> {
+        let mine = self.world.sent.iter().filter(|(to, ..)| to == subject);
+        mine.map(|(.., body)| String::from_utf8_lossy(body).into_owned()).collect()
+    }
+}
+
+#[test]
+fn a_sync_under_way_holds_up_no_other_stream() {
+    let mut bench = Bench::new();
+    bench.create("A", "");
+    bench.create("B", "");
+    bench.publish_in("$G", "A", "a", "", "x");
+    let slow = bench.start_commit();
+    bench.publish_in("$G", "B", "b", "", "x");
+    let fast = bench.start_commit();
+    assert_eq!((slow.len(), fast.len()), (1, 1));
+    bench.finish(&fast);
+    assert_eq!(bench.got("b"), [r#"{"stream":"B","seq":1}"#]);
+    assert_eq!(bench.got("a"), [""; 0]);
+    bench.finish(&slow);
+    assert_eq!(bench.got("a"), [r#"{"stream":"A","seq":1}"#]);
+}
+
+#[test]
+fn what_is_published_during_a_sync_shares_the_next_one() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.publish_in("$G", "S", "first", "", "x");
+    let first = bench.start_commit();
+    for _ in 0..3 {
+        bench.publish_in("$G", "S", "later", "", "x");
+        assert_eq!(bench.start_commit().len(), 0, "one sync at a time");
+    }
+    bench.finish(&first);
+    assert_eq!((bench.got("first").len(), bench.got("later").len()), (1, 0));
+    let second = bench.start_commit();
+    assert_eq!(second.len(), 1);
+    bench.finish(&second);
+    assert_eq!(bench.got("later").len(), 3);
+    assert_eq!(bench.start_commit().len(), 0);
+}
+
+#[test]
+fn messages_are_delivered_once_they_are_durable() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.consumer("S", "c", "");
+    bench.world.listeners.push("inbox".to_owned());
+    bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "inbox", "", "5");
+    bench.settle();
+    bench.publish_in("$G", "S", "", "", "one");
+    let jobs = bench.start_commit();
+    bench.work();
+    assert_eq!(bench.got("inbox"), [""; 0]);
+    // A look that comes too early finds nothing either, and is no end.
+    bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "other", "", "5");
+    bench.work();
+    bench.finish(&jobs);
+    bench.work();
+    assert_eq!(bench.got("inbox"), ["one"]);
+}
+
+/// Messages came while the reply waited for the disk, and were due again soon after it.
+#[test]
+fn a_consumer_delivers_once_its_creation_was_answered() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.request("S", "one");
+    bench.world.listeners.extend(["made".to_owned(), "d".to_owned()]);
+    let config = r#"{"durable_name":"c","ack_policy":"explicit","deliver_subject":"d"}"#;
+    let body = format!(r#"{{"stream_name":"S","config":{config}}}"#);
+    bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.S.c", "made", "", body);
+    bench.create_files();
+    let jobs = bench.start_commit();
+    bench.work();
+    assert_eq!((bench.got("made").len(), bench.got("d").len()), (0, 0));
+    bench.finish(&jobs);
+    assert_eq!((bench.got("made").len(), bench.got("d").len()), (1, 0));
+    bench.work();
+    assert_eq!(bench.got("d"), ["one"]);
+}
+
+#[test]
+fn a_confirmed_acknowledgement_survives_a_power_loss() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", "");
+    bench.consumer("S", "c", "");
+    bench.request("S", "one");
+    bench.request("S", "two");
+    bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+    let ack = bench.world.sent.last().map(|(_, reply, ..)| reply.clone()).expect("a delivery");
+    // What was written before is not what the confirmation waits for.
+    bench.after(1);
+    bench.publish_in("$G", &ack, "confirmed", "", "+ACK");
+    assert_eq!(bench.got("confirmed"), [""; 0]);
+    bench.engine.tick(bench.now, &mut bench.world);
+    let jobs = bench.start_commit();
+    assert_eq!(bench.got("confirmed"), [""; 0]);
+    bench.finish(&jobs);
+    assert_eq!(bench.got("confirmed"), [""]);
+    drop(bench);
+    disk.power_loss();
+    let mut bench = Bench::on(disk);
+    assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["ack_floor"]["stream_seq"], 1);
+    let next = bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+    assert_eq!(next, ["two"]);
+}
+
+#[test]
+fn a_failed_sync_is_told_to_publishers() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", "");
+    bench.publish_in("$G", "S", "a", "", "x");
+    let jobs = bench.start_commit();
+    disk.set_fault(disk.calls(), crate::disk::Fault::Fail);
+    bench.finish(&jobs);
+    bench.settle();
+    let told = bench.got("a").concat();
+    assert!(told.contains("10077") && told.contains("simulated input/output error"), "{told}");
+    let broken = bench.engine.check_health("", "", "").expect_err("the stream is broken");
+    assert!(matches!(broken.as_slice(), [Unhealthy { missing: false, .. }]), "{broken:?}");
+}
+
+#[test]
+fn a_removal_is_durable_before_it_is_answered() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    bench.create("S", "");
+    for n in 0..3 {
+        bench.request("S", &n.to_string());
+    }
+    bench.world.listeners.push("inbox".to_owned());
+    let body = r#"{"seq":2,"no_erase":true}"#;
+    bench.publish_in("$G", "$JS.API.STREAM.MSG.DELETE.S", "inbox", "", body);
+    assert_eq!(bench.got("inbox"), [""; 0]);
+    bench.settle();
+    assert!(bench.got("inbox").concat().contains(r#""success":true"#));
+    drop(bench);
+    disk.power_loss();
+    let mut bench = Bench::on(disk);
+    assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 2);
+}
+
+#[test]
+fn streams_that_several_threads_open_come_back() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = Bench::on(disk.clone());
+    for n in 0..40 {
+        let name = format!("S{n}");
+        bench.create(&name, "");
+        bench.consumer(&name, "c", "");
+        bench.request(&name, &name);
+    }
+    bench.engine.stop(bench.now, &mut bench.world);
+    let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+    let mut engine = Shard::new(settings(), disk, secrets, 7);
+    engine.set_parallel_for(Arc::new(|count, call: &(dyn Fn(usize) + Sync)| {
+        std::thread::scope(|scope| {
+            for number in 0..count {
+                scope.spawn(move || call(number));
+            }
+        });
+    }));
+    let mut world = World::default();
+    let limits = tiers(AccountLimits::UNLIMITED);
+    let facts = AccountSpec {
+        name: "$G".to_owned(),
+        limits,
+        is_system: false,
+        asks_elsewhere: false,
+        owns_cluster_traffic: false,
+    };
+    engine.add_account(facts, bench.now, &mut world).expect("the server has room");
+    assert!(world.log.iter().all(|line| !line.contains("rror")), "{:?}", world.log);
+    let mut bench = Bench { engine, world, ..bench };
+    bench.settle();
+    for n in 0..40 {
+        let next = bench.request_in("$G", &format!("$JS.API.CONSUMER.MSG.NEXT.S{n}.c"), "", "1");
+        assert_eq!(next, [format!("S{n}")]);
+    }
+}
+
+#[test]
+fn a_disk_that_does_not_keep_up_ends_the_intake() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.publish_in("$G", "S", "a", "", "x");
+    let jobs = bench.start_commit();
+    while !bench.engine.is_congested() {
+        bench.publish_in("$G", "S", "b", "", "x");
+    }
+    bench.publish_in("$G", "S", "b", "", "x");
+    // The first reply leaves; the others wait for another sync.
+    bench.finish(&jobs);
+    assert!(bench.engine.is_congested());
+    let jobs = bench.start_commit();
+    bench.finish(&jobs);
+    assert!(!bench.engine.is_congested());
+}
+
+/// An acknowledgement that changed nothing and came during a write waited for the next write, and there was none.
+#[test]
+fn an_acknowledgement_that_changes_nothing_is_confirmed_by_the_write_under_way() {
+    let mut bench = Bench::new();
+    bench.create("S", "");
+    bench.consumer("S", "c", r#","max_deliver":1,"metadata":{"dead_letter_subject":"dead"}"#);
+    bench.request("S", "one");
+    bench.request("S", "two");
+    bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "2");
+    let replies = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+    let acks: Vec<String> = replies.filter(|reply| reply.starts_with("$JS.ACK.")).collect();
+    bench.publish_in("$G", &acks[0], "first", "", "+ACK");
+    let write = bench.start_commit();
+    bench.publish_in("$G", &acks[1], "second", "", "-NAK");
+    assert_eq!((write.len(), bench.got("second").len()), (1, 0));
+    bench.finish(&write);
+    assert_eq!((bench.got("first").len(), bench.got("second").len()), (1, 1));
+}

@@ -1,0 +1,256 @@
+//! Which stream a source means, and how far it has come: origins that are made anew, positions that outlive
+//! their messages.
+
+use super::test_server::{TestServer, both};
+use super::*;
+use serde_json::json;
+
+/// A consumer that was provided delivers to the same subject again when it is made anew with its stream: its
+/// messages were passed over, and acknowledged.
+#[test]
+fn a_provided_consumer_that_counts_anew_loses_nothing() {
+    let mut server = TestServer::new();
+    let origin = |server: &mut TestServer| {
+        server.stream(json!({"name": "O", "subjects": ["foo"], "retention": "workqueue"}));
+        server.publish_many("foo", 3);
+        server.consumer(
+            "O",
+            json!({
+                "durable_name": "C", "deliver_subject": "deliver", "ack_policy": "flow_control",
+                "idle_heartbeat": 1_000_000_000
+            }),
+        );
+    };
+    origin(&mut server);
+    let consumer = json!({"name": "C", "deliver_subject": "deliver"});
+    server.stream(json!({"name": "S", "sources": [{"name": "O", "consumer": consumer}]}));
+    server.seconds(1);
+    server.publish_many("foo", 7);
+    server.api("STREAM.DELETE.O", "");
+    origin(&mut server);
+    for _ in 0..30 {
+        // There is always something to deliver, and no heartbeat.
+        server.publish("foo", "");
+        server.millis(200);
+    }
+    server.seconds(3);
+    let expected: Vec<u64> = (1..=10).chain(1..=33).collect();
+    assert_eq!(origins(&mut server, "S"), expected);
+}
+
+/// The sequences that a stream's messages had in their origins.
+fn origins(server: &mut TestServer, stream: &str) -> Vec<u64> {
+    let last = server.state(stream)["last_seq"].as_u64().unwrap_or(0);
+    let mut found = Vec::new();
+    for sequence in 1..=last {
+        let got = server.api(&format!("STREAM.MSG.GET.{stream}"), json!({"seq": sequence}));
+        let Some(header) = got["message"]["hdrs"].as_str() else { continue };
+        let header = data_encoding::BASE64.decode(header.as_bytes()).expect("base 64");
+        let value = crate::headers::value(&header, "Nats-Stream-Source").expect("it is sourced");
+        let field = value.split(|byte| *byte == b' ').nth(1).expect("a sequence");
+        found.push(String::from_utf8_lossy(field).parse().expect("a number"));
+    }
+    found
+}
+
+/// A stream that sourced another one ignored all messages after that one was made anew, until it had got as
+/// far as the one before.
+#[test]
+fn an_origin_that_is_made_anew_is_taken_from_its_start() {
+    for retention in ["limits", "interest", "workqueue"] {
+        for is_provided in [false, true] {
+            let mut server = TestServer::new();
+            let origin = |server: &mut TestServer| {
+                server.stream(json!({"name": "O", "subjects": ["foo"], "retention": retention}));
+                if is_provided {
+                    server.consumer(
+                        "O",
+                        json!({
+                            "durable_name": "C", "deliver_subject": "deliver",
+                            "ack_policy": "flow_control", "idle_heartbeat": 1_000_000_000
+                        }),
+                    );
+                }
+            };
+            origin(&mut server);
+            let mut source = json!({"name": "O"});
+            if is_provided {
+                source["consumer"] = json!({"name": "C", "deliver_subject": "deliver"});
+            }
+            server.stream(json!({"name": "S", "sources": [source]}));
+            server.seconds(1);
+            server.publish_many("foo", 10);
+            server.seconds(1);
+            assert_eq!(server.messages("S"), 10, "{retention} {is_provided}");
+            server.api("STREAM.DELETE.O", "");
+            server.seconds(1);
+            origin(&mut server);
+            // It notices that the consumer is silent, and asks for it.
+            server.seconds(60);
+            server.publish_many("foo", 5);
+            server.seconds(1);
+            assert_eq!(server.messages("S"), 15, "{retention} {is_provided}");
+            let expected: Vec<u64> = (1..=10).chain(1..=5).collect();
+            assert_eq!(origins(&mut server, "S"), expected);
+            let consumers = server.info("O")["state"]["consumer_count"].clone();
+            let expected = u64::from(is_provided || retention != "limits");
+            assert_eq!(consumers, expected, "{retention} {is_provided}");
+        }
+    }
+}
+
+#[test]
+fn the_start_that_is_asked_for_counts_for_an_origin_that_is_made_anew() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "O", "subjects": ["foo"]}));
+    let start = json!({"name": "O", "opt_start_seq": 6});
+    server.stream(json!({"name": "S", "sources": [start]}));
+    server.seconds(1);
+    server.publish_many("foo", 10);
+    server.seconds(1);
+    assert_eq!(origins(&mut server, "S"), [6, 7, 8, 9, 10]);
+    server.api("STREAM.DELETE.O", "");
+    server.seconds(1);
+    server.stream(json!({"name": "O", "subjects": ["foo"]}));
+    server.seconds(30);
+    server.publish_many("foo", 10);
+    server.seconds(1);
+    assert_eq!(origins(&mut server, "S"), [6, 7, 8, 9, 10, 6, 7, 8, 9, 10]);
+}
+
+#[test]
+fn a_stream_tells_who_sources_it_which_one_it_is() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "O", "subjects": ["foo"]}));
+    let created = server.info("O")["created"].as_str().expect("a time").to_owned();
+    let identity = crate::stream::sourcing::names::short_hash(&created);
+    // As the reference makes it of that time.
+    let known = crate::stream::sourcing::names::short_hash("2026-08-21T10:00:00.123456789Z");
+    assert_eq!(known, "b8CXINeR");
+    let ask = |server: &mut TestServer, call: &str, config: Value, fields: &[(&str, &str)]| {
+        let body = json!({"stream_name": "O", "config": config}).to_string();
+        server.request_with(&format!("$JS.API.{call}"), fields, &body)
+    };
+    let direct = json!({"deliver_subject": "d", "direct": true, "ack_policy": "none"});
+    let field = "Nats-Stream-Identity";
+    for meant in [&[][..], &[(field, "")], &[(field, &identity)]] {
+        let response = ask(&mut server, "CONSUMER.CREATE.O", direct.clone(), meant);
+        assert!(response.body.contains("\"created\""), "{response:?}");
+        assert_eq!(response.field(field), identity);
+    }
+    let refused = ask(&mut server, "CONSUMER.CREATE.O", direct, &[(field, "other")]);
+    let error: Value = serde_json::from_str(&refused.body).expect("JSON");
+    assert_eq!(code(&error), 10225);
+    let text = format!("consumer's stream identity does not match: {identity}");
+    assert_eq!(error["error"]["description"], text);
+    assert_eq!(refused.field(field), "");
+    // Other consumers have nothing to do with it.
+    let durable = json!({"durable_name": "C"});
+    let response = ask(&mut server, "CONSUMER.CREATE.O.C", durable, &[(field, "other")]);
+    assert!(response.body.contains("\"created\"") && response.header.is_empty(), "{response:?}");
+    let reset = "$JS.API.CONSUMER.RESET.O.C";
+    assert_eq!(server.request(reset, "").field(field), "");
+    for meant in ["", "other"] {
+        let response = server.request_with(reset, &[(field, meant)], "");
+        assert!(response.body.contains("\"reset_seq\":1"), "{response:?}");
+        assert_eq!(response.field(field), identity);
+    }
+}
+
+/// Before 2.15 the reference did not answer, because a direct consumer has no store.
+#[test]
+fn a_direct_consumer_can_be_reset() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "O", "subjects": ["foo"]}));
+    server.publish_many("foo", 3);
+    let inbox = server.subscribe("d");
+    let direct = json!({"name": "C", "deliver_subject": "d", "direct": true, "ack_policy": "none"});
+    let created = server.api("CONSUMER.CREATE.O.C", json!({"stream_name": "O", "config": direct}));
+    assert_eq!(code(&created), 0, "{created}");
+    assert_eq!(server.take(inbox).len(), 3);
+    assert_eq!(server.api("CONSUMER.RESET.O.C", json!({"seq": 2}))["reset_seq"], 2);
+    let again: Vec<u64> = server.take(inbox).iter().map(|it| it.stream_sequence()).collect();
+    assert_eq!(again, [2, 3]);
+}
+
+/// After a purge and a restart, sourcing began again from a time, or from the beginning.
+#[test]
+fn positions_of_sources_outlive_their_messages() {
+    both(|server, storage| {
+        server.stream(json!({"name": "O", "subjects": ["foo"], "storage": "file"}));
+        server.stream(json!({"name": "S", "sources": [{"name": "O"}], "storage": storage}));
+        server.seconds(1);
+        server.publish_many("foo", 5);
+        server.seconds(1);
+        assert_eq!(server.info("S")["sources"][0]["seq"], 5);
+        assert_eq!(server.purge("S", ""), 5);
+        if storage == "file" {
+            server.restart();
+            server.seconds(1);
+        }
+        server.change("S", &json!({"description": "changed"}));
+        server.publish_many("foo", 2);
+        server.seconds(1);
+        assert_eq!(origins(server, "S"), [6, 7]);
+        // A source that is removed is forgotten.
+        server.purge("S", "");
+        server.change("S", &json!({"sources": null, "subjects": ["own"]}));
+        server.change("S", &json!({"sources": [{"name": "O", "opt_start_seq": 1}]}));
+        server.seconds(1);
+        assert_eq!(origins(server, "S"), [1, 2, 3, 4, 5, 6, 7]);
+    });
+}
+
+/// What was stored after the file was written is read again, even if it was removed since.
+#[test]
+fn positions_are_found_after_a_crash() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "O", "subjects": ["foo"]}));
+    let queue = json!({"name": "S", "sources": [{"name": "O"}], "retention": "workqueue"});
+    server.stream(queue);
+    server.consumer("S", json!({"durable_name": "C", "ack_policy": "explicit"}));
+    server.seconds(1);
+    server.publish_many("foo", 3);
+    // The index is written now and then, and what tells of the sources with it.
+    server.seconds(300);
+    server.publish_many("foo", 4);
+    server.seconds(1);
+    for message in server.pull("S", "C", json!({"batch": 7})) {
+        server.ack(&message);
+    }
+    server.seconds(1);
+    assert_eq!(server.messages("S"), 0);
+    server.crash();
+    server.seconds(1);
+    assert_eq!(server.info("S")["sources"][0]["seq"], 7);
+    server.publish_many("foo", 1);
+    server.seconds(1);
+    let left: Vec<String> = server
+        .pull("S", "C", json!({"batch": 9, "no_wait": true}))
+        .iter()
+        .filter(|message| !message.reply.is_empty())
+        .map(|message| message.field("Nats-Stream-Source").to_owned())
+        .collect();
+    assert_eq!(left.len(), 1, "{left:?}");
+    assert!(left[0].starts_with("O 8 "), "{left:?}");
+}
+
+/// Clients could say that a message came from a source, and so mislead the stream about how far it has come.
+#[test]
+fn only_sources_say_where_messages_come_from() {
+    let mut server = TestServer::new();
+    server.stream(json!({
+        "name": "S", "subjects": ["foo"], "allow_atomic": true, "allow_batched": true
+    }));
+    let field = ("Nats-Stream-Source", "bar");
+    let refused = server.publish_with("foo", &[field], "");
+    assert_eq!(refused["error"]["err_code"], 10227);
+    assert_eq!(refused["error"]["description"], "message stream source header is not allowed");
+    // Without a value it says nothing.
+    assert_eq!(server.publish_with("foo", &[("Nats-Stream-Source", "")], "")["seq"], 1);
+    let batch = [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")];
+    let [id, sequence, commit] = batch;
+    let refused = server.publish_with("foo", &[id, sequence, commit, field], "");
+    assert_eq!(refused["error"]["err_code"], 10227);
+    assert_eq!(server.messages("S"), 1);
+}

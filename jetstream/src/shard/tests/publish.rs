@@ -1,0 +1,495 @@
+//! Publishing into streams: acknowledgements, limits, headers, ids.
+
+use super::test_server::{Fields, TestServer, both};
+use super::*;
+use serde_json::json;
+
+#[test]
+fn a_stream_without_subjects_listens_on_its_name_until_it_is_deleted() {
+    both(|server, storage| {
+        server.stream(json!({"name": "foo", "storage": storage, "max_age": 3_600_000_000_000_u64}));
+        assert_eq!(server.publish("foo", "Hello World!"), 1);
+        let state = server.state("foo");
+        assert_eq!(state["messages"], 1);
+        assert!(state["bytes"].as_u64() > Some(0));
+        assert_eq!(server.publish("foo", "Hello World Again!"), 2);
+        assert_eq!(server.messages("foo"), 2);
+        assert_eq!(server.api("STREAM.DELETE.foo", "")["success"], true);
+        assert_eq!(server.responses("foo", "").len(), 0);
+    });
+}
+
+#[test]
+fn every_publish_is_acknowledged_with_stream_and_sequence() {
+    both(|server, storage| {
+        server.stream(json!({"name": "PUBACK", "subjects": ["foo.*"], "storage": storage}));
+        for n in 1..=200 {
+            let ack = server.publish_with("foo.bar", &[], "HELLO");
+            assert_eq!(ack, json!({"stream": "PUBACK", "seq": n}));
+        }
+        assert_eq!(server.messages("PUBACK"), 200);
+    });
+}
+
+#[test]
+fn full_stream_that_discards_new_names_the_limit() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "foo", "storage": storage, "discard": "new", "max_msgs": 10, "max_bytes": 4096
+        }));
+        server.publish_many("foo", 10);
+        let refused = server.publish_with("foo", &[], "discard me");
+        assert_eq!(refused["error"]["description"], "maximum messages exceeded");
+        assert_eq!(refused["stream"], "foo");
+        server.purge("foo", "");
+        let refused = server.publish_with("foo", &[], &"x".repeat(8192));
+        assert_eq!(refused["error"]["description"], "maximum bytes exceeded");
+        assert_eq!(refused["stream"], "foo");
+    });
+}
+
+#[test]
+fn full_stream_that_discards_old_goes_on() {
+    both(|server, storage| {
+        server.stream(json!({"name": "foo", "storage": storage, "max_msgs": 10}));
+        server.publish_many("foo", 100);
+        assert_eq!(server.messages("foo"), 10);
+        assert_eq!(server.state("foo")["first_seq"], 91);
+    });
+}
+
+#[test]
+fn message_above_the_stream_s_size_is_refused() {
+    both(|server, storage| {
+        server.stream(json!({"name": "foo", "storage": storage, "max_msg_size": 22}));
+        server.publish("foo", "Hello World!");
+        let refusal = server.refusal("foo", "1234567890ABCDEFGHIJKLMNOPQRSTUVWXYZ");
+        assert_eq!(refusal, "message size exceeds maximum allowed");
+        assert_eq!(server.messages("foo"), 1);
+    });
+}
+
+#[test]
+fn limit_of_a_subject_drops_its_oldest_messages() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "TEST", "subjects": ["foo", "bar", "baz.*"], "storage": storage,
+            "max_msgs_per_subject": 5
+        }));
+        for _ in 0..2 {
+            for (subject, count, held) in [
+                ("foo", 1, 1),
+                ("foo", 4, 5),
+                ("foo", 2, 5),
+                ("baz.22", 5, 10),
+                ("baz.33", 5, 15),
+                ("baz.22", 5, 15),
+                ("baz.33", 5, 15),
+            ] {
+                server.publish_many(subject, count);
+                assert_eq!(server.messages("TEST"), held, "{subject} {count}");
+            }
+            server.purge("TEST", "");
+        }
+    });
+}
+
+#[test]
+fn state_tells_when_the_first_and_last_message_came() {
+    both(|server, storage| {
+        server.stream(json!({"name": "foo", "storage": storage}));
+        let zero = "0001-01-01T00:00:00Z";
+        let state = server.state("foo");
+        assert_eq!((&state["first_ts"], &state["last_ts"]), (&zero.into(), &zero.into()));
+        server.publish("foo", "Hello World!");
+        server.millis(250);
+        server.publish("foo", "Hello World Again!");
+        let state = server.state("foo");
+        assert_eq!(state["first_ts"], "2023-11-14T22:13:20Z");
+        assert_eq!(state["last_ts"], "2023-11-14T22:13:20.25Z");
+        // A purge leaves no first message; the next one is first and last.
+        server.purge("foo", "");
+        assert_eq!(server.state("foo")["first_ts"], zero);
+        server.seconds(1);
+        server.publish("foo", "OK!");
+        let state = server.state("foo");
+        assert_eq!(state["messages"], 1);
+        assert_eq!(state["first_ts"], "2023-11-14T22:13:21.25Z");
+        assert_eq!(state["last_ts"], state["first_ts"]);
+    });
+}
+
+#[test]
+fn headers_are_stored_and_delivered_as_published() {
+    both(|server, storage| {
+        server.stream(json!({"name": "foo", "storage": storage}));
+        let fields = [("Accept-Encoding", "json"), ("Authorization", "s3cr3t")];
+        server.publish_with("foo", &fields, "Hello JetStream Headers - #1!");
+        let block = "NATS/1.0\r\nAccept-Encoding: json\r\nAuthorization: s3cr3t\r\n\r\n";
+        let stored = server.api("STREAM.MSG.GET.foo", json!({"seq": 1}));
+        let encoded = "TkFUUy8xLjANCkFjY2VwdC1FbmNvZGluZzoganNvbg0KQXV0aG9yaXphdGlvbjogczNjcjN0\
+                       DQoNCg==";
+        assert_eq!(stored["message"]["hdrs"], encoded);
+        let inbox = server.subscribe("d");
+        server.consumer("foo", json!({"deliver_subject": "d"}));
+        let delivered = server.next(inbox);
+        assert_eq!(delivered.header, block);
+        assert_eq!(delivered.body, "Hello JetStream Headers - #1!");
+    });
+}
+
+#[test]
+fn repeated_ids_are_known_by_window_across_restarts_and_purges() {
+    let mut server = TestServer::new();
+    let hour = 3_600_000_000_000_u64;
+    server.stream(json!({"name": "DeDupe", "subjects": ["foo.*"], "max_age": hour}));
+    assert_eq!(server.info("DeDupe")["config"]["duplicate_window"], 120_000_000_000_u64);
+    for window in [json!(-25_000_000), json!(2 * hour)] {
+        let refused = server.try_change("DeDupe", &json!({"duplicate_window": window}));
+        assert_eq!(code(&refused), 10052, "{refused}");
+    }
+    let publish = |server: &mut TestServer, sequence: u64, id: &str, duplicate: bool| {
+        let ack = server.publish_with(&format!("foo.{sequence}"), &[("Nats-Msg-Id", id)], "x");
+        assert_eq!(ack["seq"], sequence, "{id}: {ack}");
+        assert_eq!(ack["duplicate"] == true, duplicate, "{id}: {ack}");
+    };
+    for duplicate in [false, true] {
+        for (n, id) in ["AA", "BB", "CC", "ZZ"].into_iter().enumerate() {
+            publish(&mut server, n as u64 + 1, id, duplicate);
+        }
+        assert_eq!(server.messages("DeDupe"), 4);
+    }
+    server.change("DeDupe", &json!({"duplicate_window": 100_000_000}));
+    server.millis(200);
+    publish(&mut server, 5, "AA", false);
+    server.change("DeDupe", &json!({"duplicate_window": hour / 2}));
+    server.purge("DeDupe", "");
+    for duplicate in [false, true] {
+        for sequence in 6..11 {
+            publish(&mut server, sequence, &format!("id{sequence}"), duplicate);
+        }
+        server.restart();
+        assert_eq!(server.messages("DeDupe"), 5);
+    }
+    // A purge does not make them unknown.
+    server.purge("DeDupe", "");
+    publish(&mut server, 8, "id8", true);
+    assert_eq!(server.messages("DeDupe"), 0);
+}
+
+#[test]
+fn stream_with_the_longest_names_acknowledges() {
+    let mut server = TestServer::new();
+    let name = "Z".repeat(255);
+    server.stream(json!({"name": name, "subjects": ["foo"]}));
+    assert_eq!(server.publish_with("foo", &[], "x")["stream"], name);
+    let too_long = server.create(json!({"name": "Z".repeat(256)}));
+    assert_eq!(code(&too_long), 10052, "{too_long}");
+}
+
+#[test]
+fn expected_last_sequence_of_a_subject_must_be_right() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "KV", "subjects": ["kv.>"], "storage": storage, "max_msgs_per_subject": 1
+        }));
+        for subject in ["kv.foo", "kv.bar", "kv.baz"] {
+            server.publish(subject, "1");
+        }
+        for (subject, expected, fits) in [
+            ("kv.foo", "1", true),
+            ("kv.foo", "1", false),
+            ("kv.bar", "2", true),
+            ("kv.bar", "5", true),
+            ("kv.xxx", "5", false),
+            ("kv.xxx", "0", true),
+            ("kv.xxx", "0", false),
+        ] {
+            let fields = [("Nats-Expected-Last-Subject-Sequence", expected)];
+            let ack = server.publish_with(subject, &fields, "HELLO");
+            assert_eq!(ack["error"].is_null(), fits, "{subject} {expected}: {ack}");
+            if !fits {
+                assert_eq!(code(&ack), 10071);
+            }
+        }
+        server.purge("KV", "");
+        let fields = [("Nats-Expected-Last-Subject-Sequence", "0")];
+        assert!(server.publish_with("kv.foo", &fields, "again")["error"].is_null());
+    });
+}
+
+#[test]
+fn subject_is_transformed_before_it_is_stored() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "T1", "subjects": ["foo"], "storage": storage,
+            "subject_transform": {"src": ">", "dest": "transformed.>"}
+        }));
+        server.publish("foo", "OK");
+        let stored = server.api("STREAM.MSG.GET.T1", json!({"seq": 1}));
+        assert_eq!(stored["message"]["subject"], "transformed.foo");
+    });
+}
+
+#[test]
+fn subject_limit_of_few_keeps_exactly_so_many() {
+    for keep in [1, 10] {
+        both(|server, storage| {
+            server.stream(json!({
+                "name": "TEST", "storage": storage, "max_msgs_per_subject": keep
+            }));
+            server.publish_many("TEST", 100);
+            assert_eq!(server.messages("TEST"), keep);
+        });
+    }
+}
+
+#[test]
+fn full_stream_that_discards_new_still_replaces_on_full_subjects() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "TEST", "subjects": ["foo", "bar", "baz", "x"], "storage": storage,
+            "discard": "new", "max_msgs_per_subject": 4, "max_msgs": 10, "max_bytes": 500
+        }));
+        for (subject, count, held) in [
+            ("foo", 1, 1),
+            ("foo", 4, 4),
+            ("bar", 8, 8),
+            ("baz", 2, 10),
+            ("foo", 1, 10),
+            ("bar", 1, 10),
+        ] {
+            for _ in 0..count {
+                server.publish(subject, "TSLA");
+            }
+            assert_eq!(server.messages("TEST"), held, "{subject} {count}");
+        }
+        // What would go is smaller than what would come.
+        assert_eq!(server.refusal("bar", &"X".repeat(300)), "maximum bytes exceeded");
+        assert_eq!(server.refusal("x", "XX"), "maximum messages exceeded");
+    });
+}
+
+#[test]
+fn what_the_republish_source_matches_is_published_again() {
+    for (subjects, republish, published, listen, expected) in [
+        (json!(["one", "four"]), json!({"src": "one", "dest": "uno"}), "one", "uno", "uno"),
+        (json!(["one", "four"]), json!({"src": "one", "dest": "uno"}), "four", "uno", ""),
+        (
+            json!(["one.>", "four.>"]),
+            json!({"src": "one.two.>", "dest": "uno.dos.>"}),
+            "one.two.three",
+            "uno.dos.>",
+            "uno.dos.three",
+        ),
+        (
+            json!(["one.>", "four.>"]),
+            json!({"src": "one.two.>", "dest": "uno.dos.>", "headers_only": true}),
+            "four.five.six",
+            "uno.dos.>",
+            "",
+        ),
+        (
+            json!(["one.>", "four.>"]),
+            json!({"dest": "uno.dos.>"}),
+            "one.two.three",
+            "uno.dos.>",
+            "uno.dos.one.two.three",
+        ),
+        (
+            json!(["in.*"]),
+            json!({"src": "in.*", "dest": "{{left(1,3)}}"}),
+            "in.abcdef",
+            "abc",
+            "abc",
+        ),
+        (
+            json!(["in.*"]),
+            json!({"src": "in.*", "dest": "{{right(1,3)}}"}),
+            "in.abcdef",
+            "def",
+            "def",
+        ),
+    ] {
+        let mut server = TestServer::new();
+        server.stream(json!({
+            "name": "Stream1", "storage": "memory", "subjects": subjects, "republish": republish
+        }));
+        let inbox = server.subscribe(listen);
+        for n in 1..=20 {
+            server.publish(published, &"Z".repeat(n));
+        }
+        let got = server.take(inbox);
+        assert_eq!(got.len(), if expected.is_empty() { 0 } else { 20 }, "{republish}");
+        for (n, message) in (1_usize..).zip(&got) {
+            assert_eq!((message.subject.as_str(), message.body.len()), (expected, n));
+            assert_eq!(message.field("Nats-Stream"), "Stream1");
+            assert_eq!(message.field("Nats-Subject"), published);
+            assert_eq!(message.field("Nats-Sequence"), n.to_string());
+            assert_eq!(message.field("Nats-Last-Sequence"), (n - 1).to_string());
+        }
+    }
+}
+
+#[test]
+fn rollup_leaves_the_consumers_of_other_subjects_alone() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "S", "subjects": ["S.*"], "storage": storage, "allow_rollup_hdrs": true
+        }));
+        for n in 1..=10 {
+            server.publish("S.A", &n.to_string());
+            server.publish("S.B", &n.to_string());
+        }
+        assert_eq!(server.messages("S"), 20);
+        let pending = |server: &mut TestServer, name: &str| {
+            server.consumer_info("S", name)["num_pending"].clone()
+        };
+        let consumer = |name: &str, filter: &str| json!({"durable_name": name, "filter_subject": filter, "ack_policy": "explicit"});
+        server.consumer("S", consumer("DUR-A", "S.A"));
+        assert_eq!(pending(server, "DUR-A"), 10);
+        server.publish_with("S.A", &[("Nats-Rollup", "sub")], "");
+        assert_eq!(pending(server, "DUR-A"), 1);
+        assert_eq!(server.messages("S"), 11);
+        server.consumer("S", consumer("DUR-B", "S.B"));
+        assert_eq!(pending(server, "DUR-B"), 10);
+    });
+}
+
+#[test]
+fn history_of_a_key_is_kept_across_deletes_and_ends_with_a_purge() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "KV_TEST", "subjects": ["$KV.TEST.>"], "storage": storage,
+            "max_msgs_per_subject": 4, "allow_rollup_hdrs": true, "discard": "new"
+        }));
+        let put = |server: &mut TestServer, value: &str, expected: u64, fits: bool| {
+            let expected = expected.to_string();
+            let fields = [("Nats-Expected-Last-Subject-Sequence", expected.as_str())];
+            let ack = server.publish_with("$KV.TEST.foo", &fields, value);
+            assert_eq!(ack["error"].is_null(), fits, "{value}: {ack}");
+            ack["seq"].as_u64().unwrap_or(0)
+        };
+        let mark = |server: &mut TestServer, fields: &[(&str, &str)]| {
+            server.publish_with("$KV.TEST.foo", fields, "")["seq"].as_u64().expect("a sequence")
+        };
+        let delete = [("KV-Operation", "DEL")];
+        let purge = [("KV-Operation", "PURGE"), ("Nats-Rollup", "sub")];
+        let first = put(server, "a", 0, true);
+        put(server, "ab", first, true);
+        let deleted = mark(server, &delete);
+        put(server, "abc", 0, false);
+        put(server, "abc", deleted, true);
+        let deleted = mark(server, &delete);
+        assert_eq!(server.messages("KV_TEST"), 4);
+        put(server, "abcd", deleted, true);
+        let purged = mark(server, &purge);
+        put(server, "abcde", purged, true);
+        mark(server, &purge);
+        assert_eq!(server.messages("KV_TEST"), 1);
+    });
+}
+
+#[test]
+fn counters_add_up_and_refuse_what_is_no_increment() {
+    let mut server = TestServer::new();
+    let config = json!({"name": "TEST", "subjects": ["foo"]});
+    server.stream(config.clone());
+    server.publish_with("foo", &[("Key", "Value")], "");
+    let disabled = server.publish_with("foo", &[("Nats-Incr", "1")], "");
+    assert_eq!(code(&disabled), 10168, "{disabled}");
+    let refused = server.try_change("TEST", &json!({"allow_msg_counter": true}));
+    let text = "stream configuration update can not change message counter setting";
+    assert_eq!(refused["error"]["description"], text);
+    server.api("STREAM.DELETE.TEST", "");
+    let mut config = config;
+    config["allow_msg_counter"] = true.into();
+    server.stream(config);
+    let cases: [(Fields<'_>, &str, u64); 9] = [
+        (&[], "", 10169),
+        (&[("Key", "Value")], "", 10169),
+        (&[("Nats-Incr", "1")], "data", 10170),
+        (&[("Nats-Incr", "bogus")], "", 10171),
+        (&[("Nats-Incr", "1"), ("Nats-Rollup", "1")], "", 10171),
+        (&[("Nats-Incr", "1"), ("Nats-Expected-Last-Sequence", "1")], "", 10171),
+        (&[("Nats-Incr", "1"), ("Nats-Expected-Last-Subject-Sequence", "1")], "", 10171),
+        (&[("Nats-Incr", "1"), ("Nats-Expected-Last-Subject-Sequence-Subject", "1")], "", 10171),
+        (&[("Nats-Incr", "1"), ("Nats-Expected-Last-Msg-Id", "1")], "", 10171),
+    ];
+    for (fields, body, expected) in cases {
+        let refused = server.publish_with("foo", fields, body);
+        assert_eq!(code(&refused), expected, "{fields:?}: {refused}");
+    }
+    for (sequence, increment, value) in
+        [(1, "1", "1"), (2, "2", "3"), (3, "-3", "0"), (4, "1", "1"), (5, "-1", "0")]
+    {
+        let ack = server.publish_with("foo", &[("Nats-Incr", increment)], "");
+        assert_eq!((&ack["seq"], &ack["val"]), (&json!(sequence), &json!(value)));
+    }
+    let fields = [("Nats-Incr", "1"), ("Nats-Msg-Id", "dedupe")];
+    let ack = server.publish_with("foo", &fields, "");
+    assert_eq!(ack, json!({"stream": "TEST", "seq": 6, "val": "1"}));
+    let ack = server.publish_with("foo", &fields, "");
+    assert_eq!(ack, json!({"stream": "TEST", "seq": 6, "duplicate": true}));
+    assert_eq!(server.messages("TEST"), 6);
+}
+
+#[test]
+fn counters_stay_within_payload_and_message_size() {
+    let settings = Settings { max_payload: 1024, ..settings() };
+    let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+    server.stream(json!({"name": "TEST", "subjects": ["foo"], "allow_msg_counter": true}));
+    let add = |server: &mut TestServer, increment: &str| {
+        server.publish_with("foo", &[("Nats-Incr", increment)], "")
+    };
+    let large = "1".repeat(500);
+    assert_eq!(add(&mut server, "1")["val"], "1");
+    assert_eq!(code(&add(&mut server, &large)), 10054);
+    assert_eq!(add(&mut server, "-2")["val"], "-1");
+    assert_eq!(code(&add(&mut server, &format!("-{large}"))), 10054);
+    assert_eq!(add(&mut server, "1")["val"], "0");
+    // Just the size of a message with one digit.
+    server.change("TEST", &json!({"max_msg_size": 37}));
+    assert_eq!(add(&mut server, "1")["val"], "1");
+    assert_eq!(code(&add(&mut server, "10")), 10054);
+}
+
+#[test]
+fn transform_is_republished_by_implication() {
+    let mut server = TestServer::new();
+    let config = |subjects: &[&str]| {
+        json!({
+            "name": "TEST", "subjects": subjects, "subject_transform": {"src": "a.>", "dest": "b.>"},
+            "republish": {"dest": ">"}
+        })
+    };
+    let cycle = "stream configuration for republish destination forms a cycle";
+    let refused = server.create(config(&["a.>", "c.>"]));
+    assert_eq!(refused["error"]["description"], cycle);
+    server.stream(config(&["a.>"]));
+    let inbox = server.subscribe("b.>");
+    server.publish("a.hello", "");
+    assert_eq!(server.next(inbox).subject, "b.hello");
+    assert_eq!(server.update(config(&["c.>"]))["error"]["description"], cycle);
+}
+
+#[test]
+fn asynchronously_persisted_stream_acknowledges_without_a_sync() {
+    let mut server = TestServer::new();
+    let config = |storage: &str| {
+        json!({
+            "name": "TEST", "subjects": ["foo"], "storage": storage, "persist_mode": "async"
+        })
+    };
+    let refused = server.create(config("memory"));
+    let text = "async persist mode is only supported on file storage";
+    assert_eq!(refused["error"]["description"], text);
+    let created = server.stream(config("file"));
+    assert_eq!(created["config"]["persist_mode"], "async");
+    let before = server.disk().sync_counts().files;
+    assert_eq!(server.publish("foo", ""), 1);
+    assert_eq!(server.disk().sync_counts().files, before);
+    let refused = server.try_change("TEST", &json!({"persist_mode": "default"}));
+    let text = "stream configuration update can not change persist mode";
+    assert_eq!(refused["error"]["description"], text);
+}

@@ -1,0 +1,453 @@
+//! Questions to streams: their messages, subjects and state.
+
+use super::test_server::{TestServer, both};
+use super::*;
+use serde_json::json;
+
+#[test]
+fn last_message_of_a_subject_is_found_also_by_wildcards() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "KV", "subjects": ["kv.>"], "storage": storage, "max_msgs_per_subject": 20
+        }));
+        for n in 1..=100 {
+            for subject in ["kv.foo", "kv.bar", "kv.baz"] {
+                server.publish(subject, &format!("VAL-{n}"));
+            }
+        }
+        let both = server.api("STREAM.MSG.GET.KV", json!({"last_by_subj": "kv.foo", "seq": 950}));
+        assert_eq!(both["error"]["code"], 400);
+        for (filter, sequence, subject) in [
+            ("kv.foo", 298, "kv.foo"),
+            ("kv.bar", 299, "kv.bar"),
+            ("kv.baz", 300, "kv.baz"),
+            ("kv.*", 300, "kv.baz"),
+            (">", 300, "kv.baz"),
+        ] {
+            let got = server.api("STREAM.MSG.GET.KV", json!({"last_by_subj": filter}));
+            let message = &got["message"];
+            assert_eq!(message["seq"], sequence, "{filter}");
+            assert_eq!(message["subject"], subject);
+            assert_eq!(message["data"], "VkFMLTEwMA==");
+        }
+    });
+}
+
+#[test]
+fn last_message_is_found_on_subjects_added_later() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
+        server.change("TEST", &json!({"subjects": ["foo", "bar", "baz"]}));
+        for subject in ["foo", "bar", "foo", "bar"] {
+            server.publish(subject, "OK");
+        }
+        for (subject, sequence) in [("foo", 3), ("bar", 4)] {
+            let got = server.api("STREAM.MSG.GET.TEST", json!({"last_by_subj": subject}));
+            assert_eq!(got["message"]["seq"], sequence);
+            assert_eq!(got["message"]["subject"], subject);
+        }
+    });
+}
+
+/// The subjects of a stream with the number of their messages.
+fn subjects(server: &mut TestServer, filter: &str) -> Value {
+    let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": filter}));
+    info["state"]["subjects"].clone()
+}
+
+/// Clients that ask for page after page take the offset of the reply for that of their request.
+#[test]
+fn a_page_of_subjects_behind_the_end_has_the_offset_asked_for() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
+        server.publish("foo", "OK");
+        let page = json!({"subjects_filter": ">", "offset": 4});
+        let info = server.api("STREAM.INFO.TEST", page);
+        assert_eq!((&info["total"], &info["offset"]), (&json!(1), &json!(4)));
+        assert!(info["state"].get("subjects").is_none());
+    });
+}
+
+#[test]
+fn a_request_that_contradicts_itself_is_told_so_without_its_stream() {
+    let mut server = TestServer::new();
+    let both_ways = json!({"seq": 1, "last_by_subj": "foo"});
+    assert_eq!(code(&server.api("STREAM.MSG.GET.NONE", both_ways)), 10003);
+    assert_eq!(code(&server.api("STREAM.MSG.GET.NONE", json!({"seq": 1}))), 10059);
+}
+
+#[test]
+fn subjects_are_counted_through_deletes_purges_and_restarts() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
+        for (subject, count) in [("foo", 2), ("bar", 1), ("baz", 2), ("bar", 2)] {
+            server.publish_many(subject, count);
+        }
+        let check = |server: &mut TestServer, expected: Value| {
+            assert_eq!(subjects(server, ">"), expected);
+            assert_eq!(subjects(server, "*"), expected);
+            let count = expected.as_object().map_or(0, serde_json::Map::len);
+            assert_eq!(server.state("TEST")["num_subjects"].as_u64().unwrap_or(0), count as u64);
+        };
+        check(server, json!({"foo": 2, "bar": 3, "baz": 2}));
+        assert_eq!(subjects(server, "foo"), json!({"foo": 2}));
+        server.delete_message("TEST", 6);
+        check(server, json!({"foo": 2, "bar": 2, "baz": 2}));
+        server.delete_message("TEST", 5);
+        server.publish("baz", "ok");
+        check(server, json!({"foo": 2, "bar": 2, "baz": 2}));
+        server.purge("TEST", json!({"filter": "bar"}));
+        check(server, json!({"foo": 2, "baz": 2}));
+        if storage == "file" {
+            server.restart();
+            check(server, json!({"foo": 2, "baz": 2}));
+        }
+        let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": ">"}));
+        assert_eq!((&info["total"], &info["limit"]), (&json!(2), &json!(100_000)));
+        server.purge("TEST", "");
+        check(server, json!(null));
+        let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": ">"}));
+        assert_eq!((&info["total"], &info["limit"]), (&json!(0), &json!(0)));
+    });
+}
+
+#[test]
+fn getting_a_message_is_not_told_to_anybody() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "foo"}));
+    server.publish_many("foo", 10);
+    let advisories = server.subscribe("$JS.EVENT.ADVISORY.>");
+    assert_eq!(server.api("STREAM.MSG.GET.foo", json!({"seq": 1}))["message"]["seq"], 1);
+    assert_eq!(server.waiting(advisories), 0);
+}
+
+#[test]
+fn direct_gets_give_messages_with_their_origin_or_say_why_not() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "DSMG", "subjects": ["foo", "bar", "baz"], "storage": storage,
+            "max_msgs_per_subject": 1, "allow_direct": true
+        }));
+        for subject in ["foo", "bar", "baz"] {
+            server.publish(subject, subject);
+        }
+        let get =
+            |server: &mut TestServer, body: &str| server.request("$JS.API.DIRECT.GET.DSMG", body);
+        for (n, subject) in (1..).zip(["foo", "bar", "baz"]) {
+            let got = get(server, &json!({"last_by_subj": subject}).to_string());
+            assert_eq!(got.body, subject);
+            assert_eq!(got.field("Nats-Stream"), "DSMG");
+            assert_eq!(got.field("Nats-Sequence"), n.to_string());
+            assert_eq!(got.field("Nats-Subject"), subject);
+            assert_eq!(got.field("Nats-Time-Stamp"), "2023-11-14T22:13:20Z");
+            assert_ne!(got.subject, subject);
+        }
+        for (body, status) in [
+            ("", "408 Empty Request"),
+            ("{}", "408 Empty Request"),
+            (r#"{"seq":1,"last_by_subj":"foo"}"#, "408 Bad Request"),
+            (r#"{"last_by_subj":"foobar"}"#, "404 Message Not Found"),
+            (r#"{"seq":22}"#, "404 Message Not Found"),
+        ] {
+            let got = get(server, body);
+            assert_eq!((got.status(), got.body.as_str()), (status, ""), "{body}");
+        }
+    });
+}
+
+#[test]
+fn next_message_of_a_subject_is_found_from_a_sequence_on() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "DSMG", "subjects": ["foo", "bar", "baz"], "storage": storage,
+            "allow_direct": true
+        }));
+        for (subject, count) in [("foo", 1), ("bar", 10), ("baz", 10), ("foo", 1)] {
+            server.publish_many(subject, count);
+        }
+        for (from, subject, sequence) in [
+            (0, "foo", "1"),
+            (1, "foo", "1"),
+            (2, "foo", "22"),
+            (2, "bar", "2"),
+            (5, "baz", "12"),
+            (14, "baz", "14"),
+        ] {
+            let body = json!({"seq": from, "next_by_subj": subject}).to_string();
+            let got = server.request("$JS.API.DIRECT.GET.DSMG", &body);
+            assert_eq!(got.field("Nats-Sequence"), sequence, "{from} {subject}");
+            assert_eq!(got.field("Nats-Subject"), subject);
+        }
+    });
+}
+
+#[test]
+fn direct_gets_are_switched_on_and_off() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["*"]}));
+    server.publish("foo", "msg");
+    let ask = |server: &mut TestServer| server.responses("$JS.API.DIRECT.GET.TEST.foo", "").len();
+    assert_eq!(ask(&mut server), 0);
+    for (allowed, responses) in [(true, 1), (false, 0)] {
+        server.change("TEST", &json!({"allow_direct": allowed}));
+        assert_eq!(server.info("TEST")["config"]["allow_direct"], allowed);
+        assert_eq!(ask(&mut server), responses);
+    }
+}
+
+/// Asks for several messages, and checks them with what they tell of the others: the sequences,
+/// how many were left before the first, the last marker.
+fn check_batch(server: &mut TestServer, body: Value, mut left: u64, expected: &[u64]) {
+    let got = server.responses("$JS.API.DIRECT.GET.TEST", &body.to_string());
+    assert_eq!(got.len(), expected.len() + 1, "{body}");
+    let mut last = "0".to_owned();
+    for (message, sequence) in got.iter().zip(expected) {
+        left -= 1;
+        assert_eq!(message.field("Nats-Sequence"), sequence.to_string(), "{body}");
+        assert_eq!(message.field("Nats-Num-Pending"), left.to_string(), "{body}");
+        assert_eq!(message.field("Nats-Last-Sequence"), last, "{body}");
+        assert_ne!(message.body, "");
+        last = sequence.to_string();
+    }
+    let end = &got[expected.len()];
+    assert_eq!((end.status(), end.body.as_str()), ("204 EOB", ""));
+    assert_eq!(end.field("Nats-Num-Pending"), left.to_string(), "{body}");
+    assert_eq!(end.field("Nats-Last-Sequence"), last, "{body}");
+}
+
+#[test]
+fn batches_are_got_directly_with_what_is_left() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["foo.*"], "storage": storage}));
+        let three = |server: &mut TestServer| {
+            for subject in ["foo.foo", "foo.bar", "foo.baz"] {
+                server.publish(subject, "HELLO");
+            }
+        };
+        (0..333).for_each(|_| three(server));
+        let refused = server.api("STREAM.MSG.GET.TEST", json!({"seq": 1, "batch": 10}));
+        assert_eq!(refused["error"]["code"], 400);
+        server.change("TEST", &json!({"allow_direct": true}));
+        check_batch(server, json!({"seq": 1, "batch": 2}), 999, &[1, 2]);
+        check_batch(server, json!({"seq": 1, "batch": 3}), 999, &[1, 2, 3]);
+        let next = |from: u64, batch: u64, filter: &str| json!({"seq": from, "batch": batch, "next_by_subj": filter});
+        check_batch(server, next(1, 3, "foo.*"), 999, &[1, 2, 3]);
+        check_batch(server, next(1, 3, "foo.baz"), 333, &[3, 6, 9]);
+        check_batch(server, next(997, 10, "foo.*"), 3, &[997, 998, 999]);
+        server.purge("TEST", "");
+        three(server);
+        check_batch(server, json!({"seq": 1, "batch": 10}), 3, &[1000, 1001, 1002]);
+        let gone = server.request("$JS.API.DIRECT.GET.TEST", r#"{"seq":1}"#);
+        assert_eq!(gone.status(), "404 Message Not Found");
+    });
+}
+
+#[test]
+fn message_is_got_as_of_a_time() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "TEST", "subjects": ["foo.*"], "storage": storage, "allow_direct": true
+        }));
+        let check = |server: &mut TestServer, body: Value, expected: Result<u64, (u64, &str)>| {
+            let got = server.api("STREAM.MSG.GET.TEST", &body);
+            let direct = server.request("$JS.API.DIRECT.GET.TEST", &body.to_string());
+            match expected {
+                Ok(sequence) => {
+                    assert_eq!(got["message"]["seq"], sequence, "{body}: {got}");
+                    assert_eq!(direct.field("Nats-Sequence"), sequence.to_string());
+                }
+                Err((code, status)) => {
+                    assert_eq!(got["error"]["code"], code, "{body}: {got}");
+                    assert_eq!(direct.status(), status);
+                }
+            }
+        };
+        let at = |second: u64| format!("2023-11-14T22:13:{:02}Z", 20 + second);
+        let bad = Err((400, "408 Bad Request"));
+        let none = Err((404, "404 Message Not Found"));
+        check(server, json!({"start_time": at(0), "last_by_subj": "foo.1"}), bad);
+        check(server, json!({"start_time": at(0), "seq": 1}), bad);
+        check(server, json!({"start_time": at(0)}), none);
+        server.seconds(1);
+        server.publish("foo.1", "x");
+        check(server, json!({"start_time": at(0)}), Ok(1));
+        server.seconds(2);
+        server.publish("foo.2", "x");
+        check(server, json!({"start_time": at(0)}), Ok(1));
+        check(server, json!({"start_time": at(0), "next_by_subj": "foo.2"}), Ok(2));
+        check(server, json!({"start_time": at(2)}), Ok(2));
+        check(server, json!({"start_time": at(4)}), none);
+    });
+}
+
+#[test]
+fn last_messages_of_several_subjects_are_got_directly() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "TEST", "subjects": ["foo.*"], "storage": storage, "allow_direct": true
+        }));
+        for n in 0..33 {
+            for subject in ["foo.foo", "foo.bar", "foo.baz"] {
+                server.publish(subject, &n.to_string());
+            }
+            server.seconds(1);
+        }
+        check_batch(server, json!({"multi_last": ["foo.*"]}), 3, &[97, 98, 99]);
+        check_batch(server, json!({"multi_last": ["foo.*"], "up_to_seq": 3}), 3, &[1, 2, 3]);
+        check_batch(server, json!({"multi_last": ["foo.foo", "foo.baz"]}), 2, &[97, 99]);
+        let none = server.responses("$JS.API.DIRECT.GET.TEST", r#"{"multi_last":["bar.*"]}"#);
+        assert_eq!(none.len(), 1);
+        assert_eq!((none[0].status(), none[0].body.as_str()), ("404 No Results", ""));
+        let at = |second: u64| format!("2023-11-14T22:13:{:02}.5Z", 20 + second);
+        let until = |time: String| json!({"seq": 1, "multi_last": ["foo.*"], "up_to_time": time});
+        check_batch(server, until(at(0)), 3, &[1, 2, 3]);
+        check_batch(server, until(at(1)), 3, &[4, 5, 6]);
+        check_batch(server, until(at(32)), 3, &[97, 98, 99]);
+        let mut two = until(at(0));
+        two["up_to_seq"] = 3.into();
+        let refused = server.responses("$JS.API.DIRECT.GET.TEST", &two.to_string());
+        assert_eq!(refused.len(), 1);
+        assert_eq!(refused[0].status(), "408 Bad Request");
+    });
+}
+
+#[test]
+fn many_last_messages_are_got_in_pages() {
+    let settings = Settings { max_pending: 8 << 20, max_memory: 1 << 30, ..settings() };
+    let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+    server.stream(json!({
+        "name": "TEST", "subjects": ["foo.*"], "storage": "memory", "allow_direct": true
+    }));
+    let body = "Z".repeat(64 << 10);
+    for n in 1..=500 {
+        server.publish(&format!("foo.{n}"), &body);
+    }
+    for (batch, pages) in [(0, vec![128, 128, 128, 116]), (100, vec![100; 5])] {
+        let (mut from, mut left) = (1, 500);
+        for page in pages {
+            let sequences: Vec<u64> = (from..from + page).collect();
+            let mut request = json!({"seq": from, "multi_last": ["foo.*"]});
+            if batch > 0 {
+                request["batch"] = batch.into();
+            }
+            // Pages know what was sent before only by where they start.
+            let got = server.responses("$JS.API.DIRECT.GET.TEST", &request.to_string());
+            assert_eq!(got.len() as u64, page + 1, "{request}");
+            for (message, sequence) in got.iter().zip(&sequences) {
+                left -= 1;
+                assert_eq!(message.field("Nats-Sequence"), sequence.to_string());
+                assert_eq!(message.field("Nats-Num-Pending"), left.to_string());
+            }
+            let end = &got[sequences.len()];
+            assert_eq!(end.status(), "204 EOB");
+            assert_eq!(end.field("Nats-Num-Pending"), left.to_string());
+            assert_eq!(end.field("Nats-Last-Sequence"), (from + page - 1).to_string());
+            assert_eq!(end.field("Nats-UpTo-Sequence"), "500");
+            from += page;
+        }
+    }
+}
+
+#[test]
+fn purge_past_the_end_leaves_no_subjects() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
+        server.publish("foo", "");
+        assert_eq!(subjects(server, ">"), json!({"foo": 1}));
+        server.purge("TEST", json!({"seq": 100}));
+        assert_eq!(subjects(server, ">"), json!(null));
+    });
+}
+
+#[test]
+fn purge_up_to_a_sequence_leaves_it_first_and_no_gap() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["test"], "storage": storage}));
+        let body = "x".repeat(100);
+        for _ in 0..2000 {
+            server.publish("test", &body);
+        }
+        assert_eq!(server.purge("TEST", json!({"seq": 1800})), 1799);
+        let state = server.state("TEST");
+        for (field, value) in [("messages", 201), ("first_seq", 1800), ("last_seq", 2000)] {
+            assert_eq!(state[field], value, "{field}");
+        }
+        assert!(state["num_deleted"].is_null());
+    });
+}
+
+#[test]
+fn purge_up_to_a_gap_moves_on_to_what_follows_it() {
+    both(|server, storage| {
+        server.stream(json!({"name": "TEST", "subjects": ["test.*"], "storage": storage}));
+        let body = "x".repeat(100);
+        server.publish("test.start", &body);
+        for _ in 0..2000 {
+            server.publish("test.mid", &body);
+        }
+        server.publish("test.end", &body);
+        server.purge("TEST", json!({"filter": "test.mid"}));
+        let state = server.state("TEST");
+        assert_eq!((&state["messages"], &state["num_deleted"]), (&json!(2), &json!(2000)));
+        server.purge("TEST", json!({"seq": 1800}));
+        let state = server.state("TEST");
+        for (field, value) in [("messages", 1), ("first_seq", 2002), ("last_seq", 2002)] {
+            assert_eq!(state[field], value, "{field}");
+        }
+        assert!(state["num_deleted"].is_null());
+    });
+}
+
+#[test]
+fn last_message_before_a_time_is_got_directly() {
+    both(|server, storage| {
+        server.stream(json!({
+            "name": "TEST", "subjects": ["foo"], "storage": storage, "allow_direct": true
+        }));
+        for n in 1..=10 {
+            server.publish("foo", &format!("message {n}"));
+            server.seconds(1);
+        }
+        for (time, expected) in [
+            ("0001-01-01T00:00:00Z", None),
+            ("2262-04-11T23:47:16.854775807Z", Some("message 10")),
+            ("2023-11-14T22:13:20Z", None),
+            ("2023-11-14T22:13:24Z", Some("message 4")),
+        ] {
+            let body = json!({"multi_last": ["foo"], "up_to_time": time}).to_string();
+            let got = server.responses("$JS.API.DIRECT.GET.TEST", &body);
+            match expected {
+                Some(expected) => {
+                    assert_eq!(got.len(), 2, "{time}");
+                    assert_eq!(got[0].body, expected, "{time}");
+                    assert_eq!(got[1].status(), "204 EOB");
+                }
+                None => {
+                    assert_eq!(got.len(), 1, "{time}");
+                    assert!(got[0].status().starts_with("404"), "{time}: {:?}", got[0]);
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn headers_are_left_out_when_asked() {
+    let mut server = TestServer::new();
+    server.stream(json!({"name": "TEST", "subjects": ["foo"], "allow_direct": true}));
+    server.publish_with("foo", &[("test", "something")], "12345");
+    for without in [false, true] {
+        let got = server.api("STREAM.MSG.GET.TEST", json!({"seq": 1, "no_hdr": without}));
+        assert_eq!(got["message"]["data"], "MTIzNDU=");
+        assert_eq!(got["message"]["hdrs"].is_null(), without);
+        for (subject, body) in [
+            ("$JS.API.DIRECT.GET.TEST", json!({"seq": 1, "no_hdr": without})),
+            ("$JS.API.DIRECT.GET.TEST.foo", json!({"no_hdr": without})),
+        ] {
+            let got = server.request(subject, &body.to_string());
+            assert_eq!(got.body, "12345");
+            assert_eq!(got.header.is_empty(), without, "{subject} {body}");
+            assert_eq!(got.field("test") == "something", !without);
+        }
+    }
+}

@@ -1,0 +1,675 @@
+//! The engine among clients: what it sends finds its own subscriptions and those of the test, as
+//! it would in the accounts of a server. Time goes on only when told.
+
+use super::*;
+use std::time::Duration;
+
+/// A message as a client sees it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Message {
+    pub subject: String,
+    pub reply: String,
+    pub header: String,
+    pub body: String,
+}
+
+impl Message {
+    /// The value of a header field, or empty.
+    pub fn field(&self, name: &str) -> &str {
+        let start = format!("{name}: ");
+        self.header.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default()
+    }
+
+    /// The status of a message without payload: what stands behind the version.
+    pub fn status(&self) -> &str {
+        self.header.lines().next().unwrap_or_default().trim_start_matches("NATS/1.0").trim()
+    }
+
+    /// The numbers of an acknowledgement subject: deliveries, stream sequence, consumer sequence,
+    /// time, pending.
+    fn numbers(&self) -> [u64; 5] {
+        let tail: Vec<u64> =
+            self.reply.rsplit('.').take(5).filter_map(|t| t.parse().ok()).collect();
+        let [pending, time, consumer, stream, deliveries] =
+            <[u64; 5]>::try_from(tail).unwrap_or_else(|_| panic!("not delivered: {self:?}"));
+        [deliveries, stream, consumer, time, pending]
+    }
+
+    pub fn deliveries(&self) -> u64 {
+        self.numbers()[0]
+    }
+
+    pub fn stream_sequence(&self) -> u64 {
+        self.numbers()[1]
+    }
+
+    pub fn consumer_sequence(&self) -> u64 {
+        self.numbers()[2]
+    }
+
+    pub fn stored_at(&self) -> u64 {
+        self.numbers()[3]
+    }
+
+    pub fn pending(&self) -> u64 {
+        self.numbers()[4]
+    }
+}
+
+/// A subscription of the test.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Inbox(usize);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum To {
+    Engine(Target),
+    Client(usize),
+}
+
+struct Subscription {
+    account: String,
+    subject: String,
+    queue: Option<String>,
+    to: To,
+}
+
+/// Where a consumer delivers, and whether it knows of somebody there.
+struct Watched {
+    account: String,
+    subject: String,
+    queue: Option<String>,
+    known: bool,
+}
+
+/// The subscriptions, and the messages on their way.
+#[derive(Default)]
+struct Router {
+    subscriptions: Vec<Subscription>,
+    /// Account, the subject by which it is routed, the message.
+    queue: VecDeque<(String, String, Message)>,
+    /// What consumers watch.
+    watched: BTreeMap<u64, Watched>,
+    arrived: Vec<VecDeque<Message>>,
+    turn: usize,
+}
+
+impl Router {
+    fn listens(&self, account: &str, subject: &str) -> bool {
+        self.subscriptions.iter().any(|s| {
+            s.account == account && match_literal(subject.as_bytes(), s.subject.as_bytes())
+        })
+    }
+
+    /// Whether somebody gets what is delivered there: members of the group, if there is one.
+    fn is_wanted(&self, watched: &Watched) -> bool {
+        self.subscriptions.iter().any(|s| {
+            s.account == watched.account
+                && (watched.queue.is_none() || s.queue == watched.queue)
+                && watched.subject == s.subject
+        })
+    }
+
+    /// Who gets a message: all plain subscriptions, and one of each queue group.
+    fn receivers(&mut self, account: &str, subject: &str) -> Vec<To> {
+        self.turn += 1;
+        let mut plain = Vec::new();
+        let mut groups: BTreeMap<&str, Vec<To>> = BTreeMap::new();
+        for s in &self.subscriptions {
+            if s.account != account || !match_literal(subject.as_bytes(), s.subject.as_bytes()) {
+                continue;
+            }
+            match &s.queue {
+                None => plain.push(s.to),
+                Some(queue) => groups.entry(queue).or_default().push(s.to),
+            }
+        }
+        plain.extend(groups.values().map(|members| members[self.turn % members.len()]));
+        plain
+    }
+}
+
+/// Header fields with their values.
+pub(super) type Fields<'a> = &'a [(&'static str, &'static str)];
+
+/// A header block of these fields.
+fn header(fields: &[(&str, &str)]) -> String {
+    if fields.is_empty() {
+        return String::new();
+    }
+    let fields: String =
+        fields.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    format!("NATS/1.0\r\n{fields}\r\n")
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+impl Host for Router {
+    fn send(&mut self, account: &str, _: ClientId, message: Outgoing<'_>) -> bool {
+        let is_seen = self.listens(account, &text(message.to));
+        let sent = Message {
+            subject: text(message.subject),
+            reply: text(message.reply),
+            header: text(message.header),
+            body: text(message.payload),
+        };
+        self.queue.push_back((account.to_owned(), text(message.to), sent));
+        is_seen
+    }
+
+    fn send_system(&mut self, subject: &str, payload: &[u8]) {
+        let sent =
+            Message { subject: subject.to_owned(), body: text(payload), ..Message::default() };
+        self.queue.push_back(("$SYS".to_owned(), subject.to_owned(), sent));
+    }
+
+    fn has_interest(&self, account: &str, subject: &[u8]) -> bool {
+        self.listens(account, &text(subject))
+    }
+
+    fn subscribe(
+        &mut self,
+        account: &str,
+        _: ClientId,
+        subject: &str,
+        queue: Option<&str>,
+        target: Target,
+    ) {
+        self.subscriptions.push(Subscription {
+            account: account.to_owned(),
+            subject: subject.to_owned(),
+            queue: queue.map(str::to_owned),
+            to: To::Engine(target),
+        });
+    }
+
+    fn unsubscribe(&mut self, account: &str, subject: &str, target: Target) {
+        self.subscriptions
+            .retain(|s| s.account != account || s.subject != subject || s.to != To::Engine(target));
+    }
+
+    fn unsubscribe_all(&mut self, target: Target) {
+        self.subscriptions.retain(|s| s.to != To::Engine(target));
+    }
+
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, consumer: u64) -> bool {
+        self.watched.remove(&consumer);
+        let Some(Delivery { subject, queue }) = delivery else { return false };
+        let mut watched = Watched {
+            account: account.to_owned(),
+            subject: subject.to_owned(),
+            queue: queue.map(str::to_owned),
+            known: false,
+        };
+        watched.known = self.is_wanted(&watched);
+        let known = watched.known;
+        self.watched.insert(consumer, watched);
+        known
+    }
+
+    fn log(&mut self, _: Level, _: &str) {}
+}
+
+/// An engine among clients. Unless a name says otherwise, everything happens in account `$G`.
+pub(super) struct TestServer {
+    pub engine: Shard,
+    router: Router,
+    pub now: Timestamp,
+    disk: Arc<SimDisk>,
+    settings: Settings,
+    accounts: Vec<(String, Option<Tiers>)>,
+    requests: u64,
+}
+
+impl TestServer {
+    pub fn new() -> TestServer {
+        TestServer::with(settings(), &[("$G", tiers(AccountLimits::UNLIMITED))])
+    }
+
+    pub fn limited(limits: AccountLimits) -> TestServer {
+        TestServer::with(settings(), &[("$G", tiers(limits))])
+    }
+
+    pub fn with(settings: Settings, accounts: &[(&str, Option<Tiers>)]) -> TestServer {
+        let disk = Arc::new(SimDisk::new(1));
+        let accounts =
+            accounts.iter().map(|(name, tiers)| ((*name).to_owned(), tiers.clone())).collect();
+        let now = Timestamp::from_seconds(1_700_000_000);
+        let mut server = TestServer {
+            engine: engine(&settings, &disk),
+            router: Router::default(),
+            now,
+            disk,
+            settings,
+            accounts,
+            requests: 0,
+        };
+        server.add_accounts();
+        server
+    }
+
+    fn add_accounts(&mut self) {
+        for (name, limits) in self.accounts.clone() {
+            let facts = AccountSpec {
+                name,
+                limits,
+                is_system: false,
+                asks_elsewhere: false,
+                owns_cluster_traffic: false,
+            };
+            let added = self.engine.add_account(facts, self.now, &mut self.router);
+            added.expect("the server has room");
+        }
+        self.run();
+    }
+
+    fn revive(&mut self) {
+        self.router.subscriptions.retain(|s| matches!(s.to, To::Client(_)));
+        self.router.watched.clear();
+        self.router.queue.clear();
+        self.engine = engine(&self.settings, &self.disk);
+        self.add_accounts();
+    }
+
+    /// Stops and starts again; clients stay.
+    pub fn restart(&mut self) {
+        self.down(Duration::ZERO);
+    }
+
+    /// Stops, and starts again when that time has passed.
+    pub fn down(&mut self, time: Duration) {
+        self.engine.stop(self.now, &mut self.router);
+        self.run();
+        self.now = self.now.saturating_add(time);
+        self.revive();
+    }
+
+    /// The power goes, and comes back; clients stay.
+    pub fn crash(&mut self) {
+        self.disk.power_loss();
+        self.revive();
+    }
+
+    /// The same with other settings.
+    pub fn restart_with(&mut self, settings: Settings) {
+        self.settings = settings;
+        self.restart();
+    }
+
+    /// Stops, and starts again when something has been done to the disk.
+    pub fn down_while(&mut self, change: impl FnOnce(&SimDisk)) {
+        self.engine.stop(self.now, &mut self.router);
+        self.run();
+        change(&self.disk);
+        self.revive();
+    }
+
+    /// Has a stream use up sequences without messages.
+    pub fn skip(&mut self, stream: &str, count: u64) {
+        let id = self.engine.stream_id("$G", stream).expect("a stream");
+        let entry = self.engine.streams.get_mut(&id).expect("a stream");
+        let next = entry.stream.last_sequence().next();
+        entry.stream.store().skip_many(next, count, self.now).expect("they are skipped");
+        notice_changes(&mut entry.stream, self.now);
+        self.run();
+    }
+
+    /// Stores a message that came from a source of the stream.
+    pub fn store_sourced(&mut self, stream: &str, subject: &str, value: &str) {
+        let id = self.engine.stream_id("$G", stream).expect("a stream");
+        let entry = self.engine.streams.get_mut(&id).expect("a stream");
+        let message = crate::stream::Inbound {
+            subject: Bytes::copy_from_slice(subject.as_bytes()),
+            header: header(&[("Nats-Stream-Source", value)]).into(),
+            from: crate::stream::Origin::Source,
+            ..crate::stream::Inbound::default()
+        };
+        let stored = entry.stream.publish(message, self.now);
+        assert!(matches!(stored, crate::stream::Published::Stored(_)), "{stored:?}");
+        self.engine.mark_dirty(id);
+        self.run();
+    }
+
+    /// Puts empty messages into a stream's store, which is much quicker than publishing them.
+    pub fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
+        let id = self.engine.stream_id("$G", stream).expect("a stream");
+        let stream = &mut self.engine.streams.get_mut(&id).expect("a stream").stream;
+        for subject in subjects {
+            let message =
+                crate::store::NewMessage { subject: subject.as_bytes(), ..Default::default() };
+            stream.store().store_message(message, self.now).expect("room");
+        }
+        notice_changes(stream, self.now);
+    }
+
+    pub fn disk(&self) -> &SimDisk {
+        &self.disk
+    }
+
+    /// Does everything there is to do now.
+    pub fn run(&mut self) {
+        loop {
+            while let Some((account, to, message)) = self.router.queue.pop_front() {
+                for receiver in self.router.receivers(&account, &to) {
+                    match receiver {
+                        To::Client(inbox) => self.router.arrived[inbox].push_back(message.clone()),
+                        To::Engine(target) => {
+                            let incoming = Incoming {
+                                subject: message.subject.clone().into_bytes().into(),
+                                reply: message.reply.clone().into_bytes().into(),
+                                header: message.header.clone().into_bytes().into(),
+                                payload: message.body.clone().into_bytes().into(),
+                            };
+                            let (now, router) = (self.now, &mut self.router);
+                            self.engine.received(
+                                target,
+                                &account,
+                                incoming,
+                                &NoRequester,
+                                now,
+                                router,
+                            );
+                        }
+                    }
+                }
+            }
+            let router = &self.router;
+            let changed: Vec<(u64, bool)> = router
+                .watched
+                .iter()
+                .map(|(consumer, watched)| (*consumer, router.is_wanted(watched), watched.known))
+                .filter(|(_, is, known)| is != known)
+                .map(|(consumer, is, _)| (consumer, is))
+                .collect();
+            for (consumer, interest) in changed {
+                if let Some(watched) = self.router.watched.get_mut(&consumer) {
+                    watched.known = interest;
+                }
+                self.engine.interest_changed(consumer, interest, self.now, &mut self.router);
+            }
+            self.engine.commit(self.now, &mut self.router);
+            if self.router.queue.is_empty() {
+                if !self.engine.has_work() {
+                    return;
+                }
+                self.engine.work(self.now, &mut self.router);
+            }
+        }
+    }
+
+    /// Lets time pass; what falls due happens at its moment.
+    pub fn after(&mut self, time: Duration) {
+        let end = self.now.saturating_add(time);
+        for _ in 0..100_000 {
+            let Some(at) = self.engine.next_deadline().filter(|at| *at <= end) else {
+                self.now = end;
+                return;
+            };
+            self.now = self.now.max(at);
+            self.engine.tick(self.now, &mut self.router);
+            self.run();
+        }
+        panic!("what is due is never done");
+    }
+
+    pub fn seconds(&mut self, seconds: u64) {
+        self.after(Duration::from_secs(seconds));
+    }
+
+    pub fn millis(&mut self, millis: u64) {
+        self.after(Duration::from_millis(millis));
+    }
+
+    pub fn subscribe(&mut self, subject: &str) -> Inbox {
+        self.subscribe_in("$G", subject, None)
+    }
+
+    pub fn subscribe_in(&mut self, account: &str, subject: &str, queue: Option<&str>) -> Inbox {
+        let inbox = self.router.arrived.len();
+        self.router.arrived.push(VecDeque::new());
+        self.router.subscriptions.push(Subscription {
+            account: account.to_owned(),
+            subject: subject.to_owned(),
+            queue: queue.map(str::to_owned),
+            to: To::Client(inbox),
+        });
+        self.run();
+        Inbox(inbox)
+    }
+
+    pub fn unsubscribe(&mut self, inbox: Inbox) {
+        self.router.subscriptions.retain(|s| s.to != To::Client(inbox.0));
+        self.run();
+    }
+
+    /// How many messages wait in an inbox.
+    pub fn waiting(&self, inbox: Inbox) -> usize {
+        self.router.arrived[inbox.0].len()
+    }
+
+    /// Takes what waits in an inbox.
+    pub fn take(&mut self, inbox: Inbox) -> Vec<Message> {
+        self.router.arrived[inbox.0].drain(..).collect()
+    }
+
+    /// Takes the next message.
+    pub fn next(&mut self, inbox: Inbox) -> Message {
+        self.router.arrived[inbox.0].pop_front().expect("a message")
+    }
+
+    pub fn send_in(&mut self, account: &str, message: Message) {
+        self.router.queue.push_back((account.to_owned(), message.subject.clone(), message));
+        self.run();
+    }
+
+    /// Publishes without a reply subject.
+    pub fn send(&mut self, subject: &str, body: &str) {
+        let message = Message { subject: subject.into(), body: body.into(), ..Message::default() };
+        self.send_in("$G", message);
+    }
+
+    /// All answers to a request.
+    pub fn replies_in(
+        &mut self,
+        account: &str,
+        subject: &str,
+        fields: &[(&str, &str)],
+        body: &str,
+    ) -> Vec<Message> {
+        self.requests += 1;
+        let reply = format!("_R.{}", self.requests);
+        let inbox = self.subscribe_in(account, &reply, None);
+        let header = header(fields);
+        let (subject, body) = (subject.to_owned(), body.to_owned());
+        self.send_in(account, Message { subject, reply, header, body });
+        self.unsubscribe(inbox);
+        self.take(inbox)
+    }
+
+    pub fn responses(&mut self, subject: &str, body: &str) -> Vec<Message> {
+        self.replies_in("$G", subject, &[], body)
+    }
+
+    pub fn request_with(&mut self, subject: &str, fields: &[(&str, &str)], body: &str) -> Message {
+        let mut responses = self.replies_in("$G", subject, fields, body);
+        assert_eq!(responses.len(), 1, "{subject}: {responses:?}");
+        responses.remove(0)
+    }
+
+    pub fn request(&mut self, subject: &str, body: &str) -> Message {
+        self.request_with(subject, &[], body)
+    }
+
+    /// Publishes; the acknowledgement.
+    pub fn publish_with(&mut self, subject: &str, fields: &[(&str, &str)], body: &str) -> Value {
+        let response = self.request_with(subject, fields, body).body;
+        serde_json::from_str(&response).unwrap_or_else(|e| panic!("{e}: {response}"))
+    }
+
+    /// Publishes a message that must be stored; its sequence.
+    pub fn publish(&mut self, subject: &str, body: &str) -> u64 {
+        let ack = self.publish_with(subject, &[], body);
+        assert!(ack["error"].is_null(), "{subject}: {ack}");
+        ack["seq"].as_u64().expect("a sequence")
+    }
+
+    /// Publishes as often.
+    pub fn publish_many(&mut self, subject: &str, count: u64) {
+        for n in 1..=count {
+            self.publish(subject, &n.to_string());
+        }
+    }
+
+    /// The text of the error a publish is answered with.
+    pub fn refusal(&mut self, subject: &str, body: &str) -> String {
+        let ack = self.publish_with(subject, &[], body);
+        ack["error"]["description"].as_str().unwrap_or_else(|| panic!("{ack}")).to_owned()
+    }
+
+    pub fn ack(&mut self, message: &Message) {
+        self.reply(message, "");
+    }
+
+    pub fn reply(&mut self, message: &Message, body: &str) {
+        assert_ne!(message.reply, "", "there is where to acknowledge");
+        self.send(&message.reply.clone(), body);
+    }
+
+    pub fn api_in(&mut self, account: &str, call: &str, body: impl ToString) -> Value {
+        let subject = format!("$JS.API.{call}");
+        let mut responses = self.replies_in(account, &subject, &[], &body.to_string());
+        assert_eq!(responses.len(), 1, "{subject}: {responses:?}");
+        serde_json::from_str(&responses.remove(0).body).expect("JSON")
+    }
+
+    pub fn api(&mut self, call: &str, body: impl ToString) -> Value {
+        self.api_in("$G", call, body)
+    }
+
+    /// What the API answers to the creation of a stream.
+    pub fn create(&mut self, config: Value) -> Value {
+        let name = config["name"].as_str().expect("a name").to_owned();
+        self.api(&format!("STREAM.CREATE.{name}"), config)
+    }
+
+    /// Creates a stream, which must succeed.
+    pub fn stream(&mut self, config: Value) -> Value {
+        let created = self.create(config);
+        assert!(created["error"].is_null(), "{created}");
+        created
+    }
+
+    /// What the API answers to an update.
+    pub fn update(&mut self, config: Value) -> Value {
+        let name = config["name"].as_str().expect("a name").to_owned();
+        self.api(&format!("STREAM.UPDATE.{name}"), config)
+    }
+
+    /// Updates a stream with these fields besides those it has, which must succeed.
+    pub fn change(&mut self, stream: &str, fields: &Value) {
+        let updated = self.try_change(stream, fields);
+        assert!(updated["error"].is_null(), "{updated}");
+    }
+
+    pub fn try_change(&mut self, stream: &str, fields: &Value) -> Value {
+        let mut config = self.info(stream)["config"].clone();
+        for (name, value) in fields.as_object().expect("fields") {
+            config[name] = value.clone();
+        }
+        self.update(config)
+    }
+
+    /// What the API answers to the creation of a consumer.
+    pub fn create_consumer(&mut self, stream: &str, config: Value) -> Value {
+        let name = [&config["name"], &config["durable_name"]].into_iter().find_map(Value::as_str);
+        let call = match name {
+            Some(name) => format!("CONSUMER.CREATE.{stream}.{name}"),
+            None => format!("CONSUMER.CREATE.{stream}"),
+        };
+        self.api(&call, serde_json::json!({"stream_name": stream, "config": config}))
+    }
+
+    /// Creates a consumer, which must succeed; its name.
+    pub fn consumer(&mut self, stream: &str, config: Value) -> String {
+        let created = self.create_consumer(stream, config);
+        assert!(created["error"].is_null(), "{created}");
+        created["name"].as_str().expect("a name").to_owned()
+    }
+
+    pub fn delete_consumer(&mut self, stream: &str, name: &str) {
+        let deleted = self.api(&format!("CONSUMER.DELETE.{stream}.{name}"), "");
+        assert_eq!(deleted["success"], true, "{deleted}");
+    }
+
+    pub fn consumer_info(&mut self, stream: &str, name: &str) -> Value {
+        let info = self.api(&format!("CONSUMER.INFO.{stream}.{name}"), "");
+        assert!(info["error"].is_null(), "{info}");
+        info
+    }
+
+    pub fn info(&mut self, stream: &str) -> Value {
+        let info = self.api(&format!("STREAM.INFO.{stream}"), "");
+        assert!(info["error"].is_null(), "{info}");
+        info
+    }
+
+    pub fn state(&mut self, stream: &str) -> Value {
+        self.info(stream)["state"].clone()
+    }
+
+    pub fn messages(&mut self, stream: &str) -> u64 {
+        self.state(stream)["messages"].as_u64().expect("a number")
+    }
+
+    pub fn purge(&mut self, stream: &str, body: impl ToString) -> u64 {
+        let purged = self.api(&format!("STREAM.PURGE.{stream}"), body);
+        assert_eq!(purged["success"], true, "{purged}");
+        purged["purged"].as_u64().expect("a number")
+    }
+
+    pub fn delete_message(&mut self, stream: &str, sequence: u64) {
+        let body = serde_json::json!({"seq": sequence, "no_erase": true});
+        let deleted = self.api(&format!("STREAM.MSG.DELETE.{stream}"), body);
+        assert_eq!(deleted["success"], true, "{deleted}");
+    }
+
+    /// What a pull request is answered with at once.
+    pub fn pull(&mut self, stream: &str, consumer: &str, body: impl ToString) -> Vec<Message> {
+        self.responses(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"), &body.to_string())
+    }
+
+    /// Pulls one message, which must be there.
+    pub fn pull_one(&mut self, stream: &str, consumer: &str) -> Message {
+        let mut got = self.pull(stream, consumer, "");
+        assert_eq!(got.len(), 1, "{got:?}");
+        let message = got.remove(0);
+        assert_ne!(message.reply, "", "no message: {message:?}");
+        message
+    }
+
+    /// A pull request whose replies go to a subject that somebody listens on.
+    pub fn ask(&mut self, stream: &str, consumer: &str, reply: &str, body: impl ToString) {
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}");
+        let (reply, body) = (reply.to_owned(), body.to_string());
+        self.send_in("$G", Message { subject, reply, header: String::new(), body });
+    }
+}
+
+fn engine(settings: &Settings, disk: &Arc<SimDisk>) -> Shard {
+    let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+    Shard::new(settings.clone(), disk.clone(), secrets, 7)
+}
+
+/// Runs a test with streams in memory and with streams in files.
+pub(super) fn both(test: impl Fn(&mut TestServer, &str)) {
+    for storage in ["memory", "file"] {
+        test(&mut TestServer::new(), storage);
+    }
+}
+
+/// Tells a stream that its store was changed directly.
+fn notice_changes(stream: &mut crate::stream::Stream, now: Timestamp) {
+    let lease = stream.lend_store();
+    stream.take_back_store(&lease, now);
+}

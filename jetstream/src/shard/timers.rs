@@ -1,0 +1,95 @@
+//! The deadlines of streams and consumers.
+//!
+//! A deadline that moves later keeps its old entry: the asset wakes too early, and arms again. A deadline that moves
+//! earlier gets a new entry.
+
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
+use std::collections::{BTreeSet, HashMap};
+
+/// The owner of a deadline.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) enum Asset {
+    Stream(u64),
+    Consumer(u64),
+    Snapshot(u64),
+    Restore(u64),
+}
+
+/// Invariant: an asset has one entry at most, the one that `armed` has.
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    entries: BTreeSet<(Timestamp, Asset)>,
+    armed: HashMap<Asset, Timestamp, ahash::RandomState>,
+}
+
+impl Schedule {
+    /// The earliest entry.
+    pub fn next(&self) -> Option<Timestamp> {
+        self.entries.first().map(|(at, _)| *at)
+    }
+
+    /// Arms an asset's deadline, if it has one.
+    pub fn arm(&mut self, asset: Asset, deadline: Option<Timestamp>) {
+        let Some(deadline) = deadline else { return };
+        match self.armed.get_mut(&asset) {
+            Some(armed) if *armed <= deadline => return,
+            Some(armed) => {
+                self.entries.remove(&(*armed, asset));
+                *armed = deadline;
+            }
+            None => {
+                self.armed.insert(asset, deadline);
+            }
+        }
+        self.entries.insert((deadline, asset));
+    }
+
+    /// Takes an asset that is due, with its deadline.
+    pub fn take_due(&mut self, now: Timestamp) -> Option<(Timestamp, Asset)> {
+        let (at, asset) = *self.entries.first()?;
+        if at > now {
+            return None;
+        }
+        self.entries.remove(&(at, asset));
+        self.armed.remove(&asset);
+        Some((at, asset))
+    }
+
+    /// Follows a step of the wall clock: deadlines that may now be due sooner move earlier.
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        step.hasten(self.armed.values_mut());
+        self.entries = self.armed.iter().map(|(asset, at)| (*at, *asset)).collect();
+    }
+
+    /// Drops the deadline of a removed asset.
+    pub fn forget(&mut self, asset: Asset) {
+        if let Some(at) = self.armed.remove(&asset) {
+            self.entries.remove(&(at, asset));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn assets_come_when_due_and_once() {
+        let at = Timestamp::from_nanos;
+        let mut schedule = Schedule::default();
+        schedule.arm(Asset::Stream(1), Some(at(50)));
+        schedule.arm(Asset::Consumer(1), Some(at(40)));
+        schedule.arm(Asset::Stream(1), Some(at(30)));
+        schedule.arm(Asset::Stream(1), Some(at(60)));
+        schedule.arm(Asset::Stream(2), None);
+        assert_eq!(schedule.next(), Some(at(30)));
+        assert_eq!(schedule.take_due(at(29)), None);
+        assert_eq!(schedule.take_due(at(50)), Some((at(30), Asset::Stream(1))));
+        assert_eq!(schedule.take_due(at(50)), Some((at(40), Asset::Consumer(1))));
+        assert_eq!(schedule.take_due(at(90)), None);
+        schedule.arm(Asset::Stream(3), Some(at(1)));
+        schedule.forget(Asset::Stream(3));
+        assert_eq!(schedule.next(), None);
+    }
+}

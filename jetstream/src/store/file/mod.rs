@@ -1,0 +1,634 @@
+//! The file store: a stream's messages in message blocks.
+//!
+//! A [`FileStore`] owns one stream's directory. It has no thread and no clock: its driver appends, then calls
+//! [`Store::sync`](crate::store::Store::sync), which makes everything appended so far durable with one sync of one
+//! file, and runs its timers with [`Store::tick`](crate::store::Store::tick).
+//!
+//! How acknowledged data stays safe:
+//! * Removals reach the files only after everything appended before them is durable: emptied blocks are unlinked,
+//!   and blocks rewritten, after a sync. So a crash that loses a new message never also loses the message it
+//!   displaced.
+//! * Removals that limits would not repeat write a tombstone, which is synced like a message.
+//! * A replacement file is synced before it is renamed into place.
+//! * After a failed write or sync, the store accepts nothing until it is reopened. After a transient error, such as
+//!   a full disk, the unwritten data is still in memory, and [`Store::try_again`](crate::store::Store::try_again)
+//!   writes it.
+//!
+//! We assume that changes to a directory become durable in the order in which they were made.
+//!
+//! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`, `subject_index`,
+//! `scan`, `sketch`, `cold` (one block in memory, or one record of it), `append` (write path), `syncing`, `remove`,
+//! `purge`, `limits`, `expiry`, `maintenance`, `full_disk` (removal), `repair` (lost messages), `lookup`, `counts`,
+//! `prefetch` (queries), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening), `frozen`, `snapshot`,
+//! `archive`, `restore` (backups), `many` (for RAFT logs).
+
+mod append;
+pub mod archive;
+mod block;
+mod block_scan;
+mod checkpoint;
+pub mod compression;
+mod counts;
+pub mod encryption;
+mod expiry;
+mod files;
+mod full_disk;
+mod point_read;
+// Checksums are most of the cost of storing; the module explains its unsafe code.
+#[allow(unsafe_code)]
+mod highway64;
+pub mod index_db;
+mod limits;
+mod lookup;
+mod maintenance;
+mod meta;
+mod prefetch;
+mod purge;
+mod raft_log;
+mod readahead;
+mod rebuild;
+pub mod record;
+mod recovery;
+mod remove;
+mod repair;
+pub mod restore;
+mod scan;
+mod sketch;
+mod snapshot;
+mod sources;
+mod store;
+mod subject_index;
+mod subject_totals;
+mod sync;
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sublist::stree::SubjectTree;
+
+use self::block::{Block, Mark};
+use self::encryption::{AssetKey, EncryptionConfig};
+use self::files::Paths;
+use self::record::{Checksum, NamedHash};
+use crate::config::{StoreCompression, StreamConfig};
+use crate::disk::{DiskFile, DiskJob, SharedDisk};
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
+use crate::store::source_positions::SourcePositions;
+use crate::store::{RandomSource, StoreEffect};
+use crate::types::{StreamSequence, StreamState};
+use crate::util::parallel::{ParallelFor, in_turn};
+use crate::util::time::{DateTime, Timestamp};
+
+pub use self::files::disk_error;
+pub use self::meta::block_size_for;
+pub use self::recovery::OpenError;
+
+/// The largest block size that is accepted, in bytes.
+pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
+/// The default for `cache_bytes`: a stream up to this size may stay fully loaded.
+pub const DEFAULT_CACHE_BYTES: usize = 64 << 20;
+/// The cache starts at `cache_bytes` divided by this.
+const FIRST_SHARE: usize = 4;
+/// The cache grows to at most this multiple of `cache_bytes` while readers keep reloading evicted blocks.
+const MAX_TIMES: usize = 8;
+/// How long a loaded block stays without being read.
+pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
+/// Buffered bytes at which the store writes to the file without waiting for a flush.
+const FLUSH_THRESHOLD: u64 = 256 << 10;
+/// What a quick read pays for a lookup in a block's index.
+const COST_OF_INDEX_LOOKUP: u64 = 256;
+
+/// How a store is opened; what belongs to the stream is in its [`StreamConfig`].
+pub struct FileStoreOptions {
+    /// The disk.
+    pub disk: SharedDisk,
+    /// The stream's directory.
+    pub dir: PathBuf,
+    /// Bytes of a message block; 0 for the default of the stream's configuration. At most
+    /// [`MAX_BLOCK_SIZE`].
+    pub block_size: u64,
+    /// A stream up to this many bytes may stay fully loaded. A larger one keeps a fourth of this, and up to eight
+    /// times this while readers reload evicted blocks. One block is always kept, even if it is larger.
+    pub cache_bytes: usize,
+    /// How long a loaded block stays without being read.
+    pub cache_expire: Duration,
+    /// Encryption at rest; `None` for files in the clear.
+    pub encryption: Option<EncryptionConfig>,
+    /// When the stream was created; written to `meta.inf`.
+    pub created: DateTime,
+    /// Randomness for keys and nonces.
+    pub random: Box<dyn RandomSource + Send>,
+    /// The threads that scan the blocks if there is no valid index file.
+    pub spread: ParallelFor,
+    /// How many directories above `dir` may exist without being durable. The first sync makes them so.
+    pub unsynced_parents: usize,
+    /// The store is opened after a crash only if all of it was synced, so a block's key need not be durable first.
+    pub is_temporary: bool,
+    /// Damage behind the last message of a block uses up one sequence, so that it shows as a gap
+    /// like all other damage, even after a crash in recovery. A torn write does not.
+    pub keeps_damage_as_gap: bool,
+}
+
+impl fmt::Debug for FileStoreOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileStoreOptions")
+            .field("dir", &self.dir)
+            .field("block_size", &self.block_size)
+            .field("encryption", &self.encryption)
+            .finish_non_exhaustive()
+    }
+}
+
+impl FileStoreOptions {
+    /// Options with defaults: derived block size, default cache, no encryption.
+    pub fn new(
+        disk: SharedDisk,
+        dir: impl Into<PathBuf>,
+        created: DateTime,
+        random: Box<dyn RandomSource + Send>,
+    ) -> FileStoreOptions {
+        FileStoreOptions {
+            disk,
+            dir: dir.into(),
+            block_size: 0,
+            unsynced_parents: 0,
+            is_temporary: false,
+            keeps_damage_as_gap: false,
+            cache_bytes: DEFAULT_CACHE_BYTES,
+            cache_expire: DEFAULT_CACHE_EXPIRE,
+            encryption: None,
+            created,
+            random,
+            spread: in_turn(),
+        }
+    }
+}
+
+/// What the stream-wide index knows of a subject.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct SubjectInfo {
+    total: u64,
+    /// No block below this one holds the subject.
+    first_block: u32,
+    last_block: u32,
+    /// The last sequence, 0 when it must be looked up in the last block.
+    last: u64,
+}
+
+/// The stream's message count, bytes, and first and last message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct Totals {
+    messages: u64,
+    bytes: u64,
+    first: Mark,
+    last: Mark,
+}
+
+/// What was found lost since the store was opened.
+#[derive(Debug, Default)]
+struct Lost {
+    sequences: BTreeSet<u64>,
+    bytes: u64,
+    /// The store is a replica, and peers can send these messages again.
+    come_back: bool,
+}
+
+impl Lost {
+    fn is_empty(&self) -> bool {
+        self.sequences.is_empty() && self.bytes == 0
+    }
+}
+
+/// The file store of one stream. The module doc gives its durability rules.
+pub struct FileStore {
+    disk: SharedDisk,
+    paths: Paths,
+    config: StreamConfig,
+    created: DateTime,
+    random: Box<dyn RandomSource + Send>,
+    encryption: Option<EncryptionConfig>,
+    /// See [`FileStoreOptions::is_temporary`].
+    is_temporary: bool,
+    /// See [`FileStoreOptions::keeps_damage_as_gap`].
+    keeps_damage_as_gap: bool,
+    /// The stream's own key, when it is encrypted.
+    key: Option<AssetKey>,
+    block_size: u64,
+    /// How blocks are compressed. A configuration change applies only to blocks rolled after the next open.
+    compression: StoreCompression,
+    cache_bytes: usize,
+    /// The current limit of the block cache, in bytes.
+    cache_room: usize,
+    cache_expire: Duration,
+    windows: readahead::Windows,
+    meter: ReadMeter,
+    /// The block of the last lookup, which is tried first: a reader mostly stays in its block.
+    last_position: Cell<usize>,
+    name_hash: NamedHash,
+
+    totals: Totals,
+    blocks: VecDeque<Block>,
+    subjects: SubjectTree<SubjectInfo>,
+    lost: Lost,
+    consumers: u64,
+    sources: SourcePositions,
+    /// They have changed in a way that no message shows, so the next sync writes them.
+    sources_unsaved: bool,
+
+    /// Why the store takes no more writes.
+    failed: Option<StoreError>,
+    /// The failure was transient, so the failed operation can be retried.
+    can_try_again: bool,
+    /// Sequences removed since the failure that are not yet erased in place.
+    unmarked: BTreeSet<u64>,
+    /// How many of them were left by the last attempt to erase them. The next one waits for another removal.
+    unmarkable: usize,
+    room: full_disk::SpaceReserve,
+    closed: bool,
+    /// Blocks before the last one whose files have unsynced bytes.
+    unsynced: Vec<u32>,
+    /// The message directory has unsynced entries.
+    names_changed: bool,
+    /// Files to unlink once everything appended is durable.
+    doomed: Vec<PathBuf>,
+    /// Those of them with unsynced bytes.
+    doomed_unsynced: Vec<(Option<Arc<dyn DiskFile>>, PathBuf)>,
+    /// What the next sync does before anything else.
+    first: DiskJob,
+    /// `first` includes renaming staged meta files.
+    meta_staged: bool,
+    /// The sync that was started and not ended.
+    under_way: Option<sync::InFlightSync>,
+    durable: u64,
+    /// An index file is on disk.
+    index_on_disk: bool,
+    /// The last-record checksums in the current index file and in older ones that a crash may bring back.
+    indexed_tails: Vec<Checksum>,
+    /// Something changed since the index file was written.
+    dirty: bool,
+
+    effects: VecDeque<StoreEffect>,
+    access: u64,
+    /// The latest time passed to any call.
+    now: i64,
+    maintenance: maintenance::Maintenance,
+    expiry: expiry::Expiry,
+    snapshots: snapshot::Running,
+    spare: block::SpareTails,
+}
+
+impl fmt::Debug for FileStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileStore")
+            .field("dir", &self.paths.dir)
+            .field("totals", &self.totals)
+            .field("blocks", &self.blocks.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl FileStore {
+    /// Checks that messages can be removed. That is still possible after a transient write error.
+    fn removable(&self) -> StoreResult<()> {
+        if self.can_try_again { self.open_check() } else { self.writable() }
+    }
+
+    fn open_check(&self) -> StoreResult<()> {
+        if self.closed { Err(StoreError::Closed) } else { Ok(()) }
+    }
+
+    fn writable(&self) -> StoreResult<()> {
+        if let Some(error) = &self.failed {
+            return Err(error.clone());
+        }
+        self.open_check()
+    }
+
+    /// Remembers a failed write: what is on disk is not known any more.
+    fn fail(&mut self, error: StoreError) -> StoreError {
+        self.can_try_again = false;
+        if self.failed.is_none() {
+            self.warn(format!("Critical write error: {error}"));
+            self.failed = Some(error.clone());
+        }
+        error
+    }
+
+    fn warn(&mut self, text: String) {
+        self.effects.push_back(StoreEffect::Warn { text });
+    }
+
+    fn record_time(&mut self, now: Timestamp) {
+        self.now = self.now.max(now.nanos());
+    }
+
+    fn hash_for_block(&self, index: u32) -> NamedHash {
+        NamedHash::for_block(&self.config.name, index)
+    }
+
+    /// The position of the block whose range holds `seq`, or the first one behind it.
+    fn position_at_or_after(&self, seq: u64) -> usize {
+        let below =
+            |position: usize| self.blocks.get(position).is_some_and(|block| block.last.seq < seq);
+        let is_it = |position: &usize| {
+            position.checked_sub(1).is_none_or(below)
+                && *position < self.blocks.len()
+                && !below(*position)
+        };
+        if is_it(&self.last_position.get()) {
+            return self.last_position.get();
+        }
+        // Blocks mostly span similar numbers of sequences, so try the interpolated position before a binary search.
+        let guess = self.even_position(seq);
+        let near = [guess, guess + 1, guess.saturating_sub(1)].into_iter().find(is_it);
+        let found =
+            near.unwrap_or_else(|| self.blocks.partition_point(|block| block.last.seq < seq));
+        self.last_position.set(found);
+        found
+    }
+
+    /// Where a sequence would lie if all blocks spanned as many.
+    fn even_position(&self, seq: u64) -> usize {
+        let (Some(front), Some(back)) = (self.blocks.front(), self.blocks.back()) else { return 0 };
+        let span = back.last.seq.saturating_sub(front.first.seq).saturating_add(1);
+        let share = seq.saturating_sub(front.first.seq).checked_mul(self.blocks.len() as u64);
+        share.map_or(0, |share| usize::try_from(share / span).unwrap_or(0))
+    }
+
+    /// The position of the block in which `seq` is live.
+    fn position_of(&self, seq: u64) -> Option<usize> {
+        let position = self.position_at_or_after(seq);
+        self.blocks.get(position).filter(|block| block.is_live(seq)).map(|_| position)
+    }
+
+    fn position_of_block(&self, index: u32) -> Option<usize> {
+        self.blocks.binary_search_by_key(&index, |block| block.index).ok()
+    }
+
+    /// Loads and indexes a block. Live messages without a valid record are removed and reported as lost.
+    fn load_block(&mut self, position: usize) -> StoreResult<()> {
+        self.access += 1;
+        let access = self.access;
+        let now = self.now;
+        let Some(block) = self.blocks.get_mut(position) else {
+            return Err(StoreError::NoMessageBlock);
+        };
+        block.used = access;
+        block.used_at = now;
+        if block.is_loaded() {
+            return Ok(());
+        }
+        self.meter.spend_slowly(block.raw_len)?;
+        self.settle_purge()?;
+        let block = &mut self.blocks[position];
+        block.has_reader = true;
+        let missed = block.evicted_at.take().is_some_and(|at| {
+            Duration::from_nanos(now.saturating_sub(at).max(0).unsigned_abs()) < self.cache_expire
+        });
+        if missed {
+            // The block was evicted recently, so the cache is too small for its readers.
+            let max = self.cache_bytes.saturating_mul(MAX_TIMES);
+            let wanted = self.cache_room.saturating_add(block.raw_len as usize);
+            self.cache_room = wanted.min(max);
+        }
+        let path = self.paths.block(block.index);
+        let mut content =
+            match files::read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
+                Ok(content) => {
+                    block.packed = content.compressed;
+                    content.data
+                }
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
+                Err(error) => return Err(disk_error("read", &path, &error)),
+            };
+        match &mut block.loaded {
+            Some(loaded) => {
+                // The newest records are held already; the file gives what is before them.
+                content.truncate(loaded.start);
+                loaded.prepend(content);
+            }
+            None => block.loaded = Some(block::Loaded::whole(content)),
+        }
+        let missing = block.index_loaded();
+        self.maintenance.record_cache_use(now, self.cache_expire);
+        if let Some(missing) = missing {
+            self.declare_lost(position, missing);
+        }
+        self.shrink_cache(position);
+        Ok(())
+    }
+
+    /// Loads a block whose subjects are then looked up in its index.
+    fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
+        self.load_block(position)?;
+        let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
+        let records = loaded.map_or(0, block::Loaded::unindexed);
+        let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;
+        if records > MAX_VISITED { self.meter.spend_slowly(cost) } else { self.meter.spend(cost) }
+    }
+
+    /// Unloads the blocks that were not used for longest until the cache's bound is kept.
+    fn shrink_cache(&mut self, keep: usize) {
+        let mut held: usize = self.blocks.iter().map(Block::loaded_bytes).sum();
+        while held > self.cache_room {
+            let last = self.blocks.len().saturating_sub(1);
+            let oldest = self
+                .blocks
+                .iter_mut()
+                .enumerate()
+                .filter(|(position, block)| {
+                    *position != keep && *position != last && block.loaded.is_some()
+                })
+                .min_by_key(|(_, block)| block.used);
+            let Some((_, block)) = oldest else { return };
+            held -= block.loaded_bytes();
+            block.evicted_at = block.has_reader.then_some(self.now);
+            block.recycle(&mut self.spare);
+        }
+    }
+
+    /// Removes messages with damaged records from the totals, and reports them as lost.
+    fn declare_lost(&mut self, position: usize, missing: block::MissingRecords) {
+        let Some(block) = self.blocks.get_mut(position) else { return };
+        let count = missing.sequences.len() as u64;
+        let bytes = block.bytes.saturating_sub(missing.live_bytes);
+        for seq in &missing.sequences {
+            block.deleted.insert(*seq);
+        }
+        block.messages = block.messages.saturating_sub(count);
+        block.bytes = missing.live_bytes;
+        // Its highest record may be one of the damaged ones.
+        block.told = 0;
+        let index = block.index;
+        if block.messages == 0 {
+            block.set_empty();
+        } else if let Some(first) = block.deleted.next_absent(block.first.seq) {
+            block.first.seq = first;
+            block.first.timestamp = block.timestamp(first).unwrap_or(block.first.timestamp);
+            block.deleted.remove_below(first);
+        }
+        self.totals.messages = self.totals.messages.saturating_sub(count);
+        self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
+        self.lost.sequences.extend(&missing.sequences);
+        self.lost.bytes += bytes;
+        self.remember_lost();
+        self.select_first();
+        self.dirty = true;
+        let (low, high) = (missing.sequences.first(), missing.sequences.last());
+        self.warn(format!(
+            "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \
+             sequences {} and {} are lost",
+            low.copied().unwrap_or_default(),
+            high.copied().unwrap_or_default()
+        ));
+        self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
+        // Which subjects the lost messages had is not known: the totals are counted anew.
+        self.rebuild_subjects();
+    }
+
+    /// Counts all subjects anew from the blocks.
+    fn rebuild_subjects(&mut self) {
+        self.subjects.clear();
+        for position in 0..self.blocks.len() {
+            let was_loaded = self.blocks[position].is_loaded();
+            if self.blocks[position].is_empty() {
+                continue;
+            }
+            // Damage in another block re-enters this function. The nested call then counts everything, so this one
+            // must stop.
+            let messages = self.totals.messages;
+            let loaded = self.load_block(position);
+            if self.totals.messages != messages {
+                return;
+            }
+            if let Err(error) = loaded {
+                self.warn(format!("Could not count subjects: {error}"));
+                continue;
+            }
+            let block = &mut self.blocks[position];
+            let index = block.index;
+            if let Some(loaded) = &mut block.loaded {
+                let subjects = &mut self.subjects;
+                loaded.visit_subjects(|subject, messages| {
+                    add_subject(subjects, subject, messages, index);
+                });
+            }
+            if !was_loaded && position + 1 < self.blocks.len() {
+                self.blocks[position].unload();
+            }
+        }
+    }
+
+    /// Sets the stream's first sequence from the blocks.
+    fn select_first(&mut self) {
+        match self.blocks.iter().find(|block| !block.is_empty()) {
+            Some(block) => self.totals.first = block.first,
+            None => {
+                self.totals.first =
+                    Mark { seq: self.totals.last.seq + 1, timestamp: Timestamp::ZERO.nanos() };
+            }
+        }
+    }
+
+    /// Time of a block's first message, looked up when it is not known.
+    fn refresh_first_time(&mut self, position: usize) -> StoreResult<()> {
+        let Some(block) = self.blocks.get(position) else { return Ok(()) };
+        if block.is_empty() || block.first.timestamp != 0 {
+            return Ok(());
+        }
+        self.load_block(position)?;
+        if let Some(block) = self.blocks.get_mut(position)
+            && let Some(timestamp) = block.timestamp(block.first.seq)
+        {
+            block.first.timestamp = timestamp;
+        }
+        Ok(())
+    }
+
+    fn state_without_lists(&self) -> StreamState {
+        let totals = &self.totals;
+        let span = (totals.last.seq > totals.first.seq)
+            .then(|| (totals.last.seq - totals.first.seq + 1).saturating_sub(totals.messages));
+        StreamState {
+            messages: totals.messages,
+            bytes: totals.bytes,
+            first_seq: StreamSequence::new(totals.first.seq),
+            first_time: time_of(totals.first),
+            last_seq: StreamSequence::new(totals.last.seq),
+            last_time: time_of(totals.last),
+            num_subjects: self.subjects.len() as u64,
+            num_deleted: span.unwrap_or_default(),
+            consumers: self.consumers,
+            ..StreamState::default()
+        }
+    }
+
+    /// Checks what must hold between the calls; for tests and simulations.
+    ///
+    /// # Panics
+    /// When an invariant does not hold.
+    pub fn check_invariants(&self) {
+        let mut messages = 0;
+        let mut bytes = 0;
+        let mut last = 0;
+        for block in &self.blocks {
+            messages += block.messages;
+            bytes += block.bytes;
+            if block.is_empty() {
+                assert_eq!(block.first.seq, block.last.seq + 1, "empty block {}", block.index);
+                assert!(block.deleted.is_empty(), "empty block {} has deletes", block.index);
+            } else {
+                assert!(block.first.seq > last, "blocks overlap at {}", block.index);
+                let span = block.last.seq - block.first.seq + 1;
+                assert_eq!(span - block.deleted.len(), block.messages, "block {}", block.index);
+                assert!(!block.deleted.contains(block.first.seq), "block {}", block.index);
+            }
+            assert!(
+                block.last.seq >= last,
+                "blocks out of order at {}: {:?}",
+                block.index,
+                self.blocks.iter().map(|b| (b.index, b.first.seq, b.last.seq)).collect::<Vec<_>>()
+            );
+            last = block.last.seq;
+        }
+        assert_eq!(messages, self.totals.messages);
+        assert_eq!(bytes, self.totals.bytes);
+        assert!(last <= self.totals.last.seq);
+        if messages > 0 {
+            let first = self.blocks.iter().find(|block| !block.is_empty());
+            assert_eq!(first.map(|block| block.first.seq), Some(self.totals.first.seq));
+        }
+        let mut indexed = 0;
+        self.subjects.iter_unordered(|_, info| {
+            assert!(info.total > 0 && info.first_block <= info.last_block);
+            indexed += info.total;
+            true
+        });
+        assert!(indexed <= messages);
+    }
+}
+
+fn time_of(mark: Mark) -> Timestamp {
+    if mark.timestamp == 0 { Timestamp::ZERO } else { Timestamp::from_nanos(mark.timestamp) }
+}
+
+fn add_subject(subjects: &mut SubjectTree<SubjectInfo>, subject: &[u8], messages: u64, block: u32) {
+    if subject.is_empty() || messages == 0 {
+        return;
+    }
+    let fresh = SubjectInfo { total: 0, first_block: block, last_block: block, last: 0 };
+    if let Some((info, _)) = subjects.entry_or_insert_with(subject, || fresh) {
+        info.total += messages;
+        info.first_block = info.first_block.min(block);
+        info.last_block = info.last_block.max(block);
+        info.last = 0;
+    }
+}

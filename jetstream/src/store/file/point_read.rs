@@ -1,0 +1,197 @@
+//! Reading single records of blocks that are not loaded.
+//!
+//! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a whole block per
+//! record. Every block that was once appended to or loaded keeps the offsets of some records ([`Marks`]), so only
+//! the span between two marks is read, or a larger window for sequential readers ([`super::readahead`]). A read that
+//! meets anything unexpected loads the block, which handles damage.
+
+use bytes::Bytes;
+
+use super::FileStore;
+use super::block::Block;
+use super::readahead::{WINDOW, Window};
+use super::record::{RawRecord, RecordKind};
+use crate::disk::{OpenMode, read_full_at};
+
+/// Bytes between two marks, at least.
+const SPACING: u32 = 16 << 10;
+/// A read at most this many sequences after the previous one counts as sequential.
+const NEAR: u64 = 64;
+/// Single reads after which a block of a stream that fits into the cache is loaded.
+const READS_BEFORE_LOADING: u32 = 32;
+/// The maximum number of bytes behind a block's last mark that are read for one record. Only a load marks them.
+const MAX_UNMARKED: u64 = 2 << 20;
+/// What a quick read pays at least for asking the disk.
+const COST_OF_SEEK: u64 = 128 << 10;
+
+/// Where some records of a block begin: offset and sequence, both ascending.
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    places: Vec<(u32, u64)>,
+    /// The sequence of the last single read, and the number of such reads.
+    last_read: u64,
+    reads: u32,
+}
+
+impl Marks {
+    /// Records a message record. Records must be noted in offset order.
+    #[inline]
+    pub fn record(&mut self, offset: u32, seq: u64) {
+        match self.places.last() {
+            Some((last, _)) if offset - last < SPACING => {}
+            _ => self.places.push((offset, seq)),
+        }
+    }
+
+    /// Records a message record that was read, if it lies after the last mark.
+    fn record_read(&mut self, offset: u32, seq: u64) {
+        if self.places.last().is_none_or(|(last, marked)| *last < offset && *marked < seq) {
+            self.record(offset, seq);
+        }
+    }
+
+    pub fn clear(&mut self) {
+        self.places.clear();
+        self.reads = 0;
+    }
+
+    /// The offsets between which the record of a sequence begins; the second is open at the end.
+    fn around(&self, seq: u64) -> Option<(u32, Option<u32>)> {
+        let after = self.places.partition_point(|(_, marked)| *marked <= seq);
+        let (start, _) = *self.places.get(after.checked_sub(1)?)?;
+        Some((start, self.places.get(after).map(|(offset, _)| *offset)))
+    }
+}
+
+/// A verified record that was read without loading its block.
+pub(super) struct ColdRecord {
+    pub raw: RawRecord,
+    /// Its bytes up to the end of its payload.
+    pub bytes: Bytes,
+}
+
+impl Block {
+    /// Whether all its records are only in its file, at the offsets that its marks have.
+    fn is_cold(&self) -> bool {
+        self.loaded.is_none() && !self.packed && self.pending() == 0
+    }
+}
+
+impl FileStore {
+    /// Reads a live record without loading its block, if that is the cheaper way and all goes well.
+    pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
+        let block = self.blocks.get(position).filter(|block| block.is_cold())?;
+        if let Some(record) = self.windows.find(block.index, seq, self.now) {
+            return Some(record);
+        }
+        // Blocks that were taken over from an index file have no marks before they are read.
+        let begins = block.marks.places.is_empty() && block.next_live(0) == Some(seq);
+        if begins || self.goes_on(block, seq) {
+            return self.open_window(position, seq);
+        }
+        let (start, end) = self.span_of(block, seq)?;
+        let piece = self.read_piece(block, start, end)?;
+        let (raw, at) = find(&piece, block, seq)?;
+        let marks = &mut self.blocks.get_mut(position)?.marks;
+        (marks.last_read, marks.reads) = (seq, marks.reads.saturating_add(1));
+        let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
+        Some(ColdRecord { raw, bytes })
+    }
+
+    /// Whether [`FileStore::read_cold`] knows where to find the record. It reads nothing.
+    pub(super) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
+        let Some(block) = self.blocks.get(position).filter(|block| block.is_cold()) else {
+            return false;
+        };
+        self.span_of(block, seq).is_some()
+            || self.goes_on(block, seq)
+            || self.windows.find(block.index, seq, self.now).is_some()
+    }
+
+    /// Whether reading `seq` continues an earlier read.
+    fn goes_on(&self, block: &Block, seq: u64) -> bool {
+        let last_read = block.marks.last_read;
+        self.windows.ends_before(block.index, seq, NEAR)
+            || (last_read != 0 && seq.wrapping_sub(last_read) <= NEAR)
+    }
+
+    /// The offsets between which a record lies. `None` if its block is better loaded.
+    fn span_of(&self, block: &Block, seq: u64) -> Option<(u32, u64)> {
+        if block.marks.reads >= READS_BEFORE_LOADING && self.fits_cache() {
+            return None;
+        }
+        match block.marks.around(seq)? {
+            (start, Some(end)) => Some((start, end.into())),
+            (start, None) => {
+                let is_near = block.raw_len.saturating_sub(start.into()) <= MAX_UNMARKED;
+                is_near.then_some((start, block.raw_len))
+            }
+        }
+    }
+
+    /// Reads the piece of a block in which a reader goes on with `seq`.
+    fn open_window(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
+        let block = self.blocks.get(position)?;
+        let (start, end) = match block.marks.places.as_slice() {
+            [] => (0, None),
+            _ => block.marks.around(seq)?,
+        };
+        let end = end.map_or(0, u64::from).max(u64::from(start) + WINDOW).min(block.raw_len);
+        let piece = self.read_piece(block, start, end)?;
+        let window = Window::new(block.index, piece, &block.hash, self.now);
+        let index = block.index;
+        let marks = &mut self.blocks.get_mut(position)?.marks;
+        for (seq, at) in window.records() {
+            marks.record_read(start + at, *seq);
+        }
+        self.windows.add(window);
+        self.maintenance.record_cache_use(self.now, self.cache_expire);
+        self.windows.find(index, seq, self.now)
+    }
+
+    /// The bytes of a block from `start` to `end`, in the clear.
+    fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
+        let start = u64::from(start);
+        let len = end.checked_sub(start)?;
+        self.meter.spend(len.max(COST_OF_SEEK)).ok()?;
+        let mut piece = vec![0; usize::try_from(len).ok()?];
+        let read = match &block.file {
+            Some(file) => read_full_at(file.as_ref(), &mut piece, start),
+            None => {
+                let file = self.disk.open(&self.paths.block(block.index), OpenMode::Read).ok()?;
+                read_full_at(file.as_ref(), &mut piece, start)
+            }
+        };
+        if read.ok()? != piece.len() {
+            return None;
+        }
+        if let Some(key) = &block.key {
+            key.apply_keystream(&mut piece, start);
+        }
+        Some(piece)
+    }
+
+    /// Whether all blocks together could stay loaded.
+    pub(super) fn fits_cache(&self) -> bool {
+        let mut left = self.cache_bytes as u64;
+        self.blocks.iter().all(|block| {
+            let fits = block.raw_len <= left;
+            left = left.saturating_sub(block.raw_len);
+            fits
+        })
+    }
+}
+
+/// Finds and verifies the record of `seq` in a piece of its block.
+fn find(piece: &[u8], block: &Block, seq: u64) -> Option<(RawRecord, usize)> {
+    let mut at = 0;
+    loop {
+        let rest = piece.get(at..)?;
+        let raw = RawRecord::parse(rest).ok()?;
+        if raw.kind == RecordKind::Message && raw.seq == seq {
+            raw.clone().verify(rest, &block.hash).ok()?;
+            return Some((raw, at));
+        }
+        at += raw.len;
+    }
+}

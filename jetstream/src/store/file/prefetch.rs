@@ -1,0 +1,65 @@
+//! Loading ahead the blocks that a publish or a removal will need, writing the key of a new block, and making room on a full disk.
+
+use super::FileStore;
+use super::limits::limit;
+use crate::config::DiscardPolicy;
+use crate::store::Access;
+use crate::store::error::StoreResult;
+use crate::store::filter::SubjectFilter;
+
+impl FileStore {
+    /// Loads and indexes the blocks that `access` needs. It changes no message.
+    pub(super) fn load_for(&mut self, access: &Access<'_>) -> StoreResult<()> {
+        match access {
+            Access::Read(seq) => self.next_message(&SubjectFilter::All, seq.get()).map(drop),
+            Access::Remove(seq) => self.load_for_removal(seq.get()),
+            Access::Publish { subject, bytes, last_of } => {
+                if let Some(subject) = last_of
+                    && let Some(seq) = self.last_of_subject(subject)?
+                    && let Some(position) = self.position_of(seq)
+                    && !self.can_read_cold(position, seq)
+                {
+                    self.load_block(position)?;
+                }
+                if let Some(index) = self.missing_key()
+                    && self.failed.is_none()
+                    && !self.last_block_takes(*bytes)
+                {
+                    self.meter.spend_slowly(0)?;
+                    self.write_key_ahead(index)?;
+                }
+                if self.finds_room_slowly(*bytes) {
+                    self.meter.spend_slowly(0)?;
+                    self.sync_now()?;
+                }
+                self.load_for_limits(subject, *bytes)
+            }
+        }
+    }
+
+    fn load_for_limits(&mut self, subject: &[u8], bytes: u64) -> StoreResult<()> {
+        if let Some(max) = limit(self.config.max_msgs_per_subject)
+            && self.subjects.find(subject).is_some_and(|info| info.total >= max)
+            && let Some(oldest) = self.first_of_subject(subject, 0)?
+        {
+            self.load_for_removal(oldest)?;
+        }
+        let totals = &self.totals;
+        let is_full = limit(self.config.max_msgs).is_some_and(|max| totals.messages >= max)
+            || limit(self.config.max_bytes).is_some_and(|max| totals.bytes + bytes > max);
+        if is_full && self.config.discard == DiscardPolicy::Old {
+            self.load_for_removal(totals.first.seq)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the same choice as [`FileStore::take_out`].
+    fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
+        let Some(position) = self.position_of(seq) else { return Ok(()) };
+        let is_first = self.blocks.get(position).is_some_and(|block| block.first.seq == seq);
+        if is_first || !self.can_read_cold(position, seq) {
+            self.load_block(position)?;
+        }
+        Ok(())
+    }
+}

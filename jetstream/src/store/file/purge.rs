@@ -1,0 +1,732 @@
+//! Purge, compact and truncate.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::block::{Block, Loaded, Mark, PriorTombstones};
+use super::files::{disk_error, replace_block};
+use super::lookup::sublist_indexes;
+use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind, trailing_checksum};
+use super::remove::Removal;
+use super::scan::{ScanItem, scan_verified};
+use super::{FileStore, Totals};
+use crate::config::StoreCompression;
+use crate::disk::{DiskJob, Durability, OpenMode, remove_dir_if_exists, remove_file_if_exists};
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::filter::SubjectFilter;
+use crate::store::{PurgeRequest, StoreEffect};
+use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+
+/// What is known of the messages that match a filter.
+struct Matches {
+    /// `None` for subjects that are not indexed.
+    total: Option<u64>,
+    /// The numbers of the blocks that may have them.
+    blocks: RangeInclusive<u32>,
+}
+
+impl FileStore {
+    /// Removes everything; the next message gets `next`, or one past the last sequence.
+    ///
+    /// A new block with a tombstone for the last sequence is synced in a new directory, which then replaces the
+    /// message directory: after a crash either all messages are there or none. The slow disk work runs in a sync,
+    /// which has started when this returns.
+    ///
+    /// On a full disk, the oldest blocks are removed first to make room, and the purge completes at once. That also
+    /// clears the full-disk failure, since the unwritten data is purged.
+    pub(super) fn purge_to(&mut self, next: Option<u64>) -> StoreResult<u64> {
+        self.open_check()?;
+        // A failure shows in `writable` below.
+        let _ = self.settle_purge();
+        let mut is_full = match self.writable() {
+            Ok(()) => false,
+            Err(error) if error.is_passing() => true,
+            Err(error) => return Err(error),
+        };
+        let Totals { messages: held, mut last, .. } = self.totals;
+        if let Some(next) = next.filter(|next| *next > last.seq + 1) {
+            last.seq = next - 1;
+        }
+        let index = match self.blocks.back() {
+            None => self.maintenance.next_block_index,
+            Some(block) => block.index.checked_add(1).ok_or(StoreError::NoMessageBlock)?,
+        };
+        let before = std::mem::replace(&mut self.totals.last, last);
+        let mut redo_meta = false;
+        if is_full && self.settle_sync().is_err() {
+            // Drop the failing sync, which would block the purge.
+            redo_meta = self.under_way.take().is_some_and(|under_way| under_way.changes_meta);
+        }
+        let mut swapped = self.swap_directory(index, last);
+        if swapped.as_ref().is_err_and(StoreError::is_passing) {
+            is_full = true;
+            let _ = self.settle_sync();
+            let _ = remove_dir_if_exists(self.disk.as_ref(), &self.paths.new_msgs());
+            swapped = self.purge_first_blocks().and_then(|()| self.swap_directory(index, last));
+        }
+        match swapped {
+            Ok(block) => {
+                self.blocks.clear();
+                self.blocks.push_back(block);
+            }
+            Err(error) => {
+                self.totals.last = before;
+                return Err(self.fail(error));
+            }
+        }
+        let Totals { messages, bytes, .. } = self.totals;
+        self.totals = Totals {
+            messages: 0,
+            bytes: 0,
+            first: Mark { seq: last.seq + 1, timestamp: Timestamp::ZERO.nanos() },
+            last,
+        };
+        self.subjects.clear();
+        self.expiry.clear();
+        self.maintenance.forget_all_blocks(index);
+        self.unsynced.clear();
+        self.doomed.clear();
+        self.doomed_unsynced.clear();
+        self.names_changed = false;
+        self.index_on_disk = false;
+        self.indexed_tails.clear();
+        self.dirty = true;
+        self.failed = None;
+        self.can_try_again = false;
+        self.unmarked.clear();
+        self.unmarkable = 0;
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
+        if is_full {
+            self.settle_sync()?;
+        }
+        if redo_meta {
+            self.change_meta()?;
+        }
+        Ok(held)
+    }
+
+    fn swap_directory(&mut self, index: u32, last: Mark) -> StoreResult<Block> {
+        let staging = self.paths.new_msgs();
+        let old = self.paths.purged();
+        let disk = self.disk.clone();
+        let failed = |action: &str, path: &std::path::Path| {
+            let action = action.to_owned();
+            let path = path.to_path_buf();
+            move |error: std::io::Error| disk_error(&action, &path, &error)
+        };
+        remove_dir_if_exists(disk.as_ref(), &staging).map_err(failed("remove", &staging))?;
+        disk.create_dir_all(&staging).map_err(failed("create", &staging))?;
+        // The block is renamed last, because its final name tells recovery to finish the purge.
+        let mut block = self.create_block_in(&staging, index, "blk.tmp", None)?;
+        if last.seq > 0 {
+            let record = super::record::NewRecord::tombstone(last.seq, last.timestamp);
+            block.append(&record, &mut self.spare).ok_or(StoreError::MessageTooLarge)?;
+            block.prior_tombstones = PriorTombstones::None;
+        }
+        let path = staging.join(format!("{index}.blk.tmp"));
+        super::append::write_pending(disk.as_ref(), &path, &mut block)
+            .map_err(failed("write", &path))?;
+        let mut swap = DiskJob::default();
+        if let Some(file) = &block.file {
+            swap.sync_file(file.clone(), path.clone());
+        }
+        block.unsynced = false;
+        swap.rename(disk.clone(), path, staging.join(format!("{index}.blk")));
+        swap.sync_dir(disk.clone(), staging.clone());
+        swap.remove_dir(disk.clone(), old.clone());
+        // Durable before the old directory goes: from here on recovery finishes the purge.
+        swap.sync_dir(disk.clone(), self.paths.dir.clone());
+        if let Some(content) = self.sources_content() {
+            // The messages that hold the source positions are about to be purged.
+            swap.replace(disk.clone(), self.paths.sources_db(), content, Durability::Lazy);
+        }
+        swap.rename(disk.clone(), self.paths.msgs.clone(), old);
+        swap.rename(disk.clone(), staging, self.paths.msgs.clone());
+        swap.sync_dir(disk, self.paths.dir.clone());
+        self.start_purge(swap, last.seq);
+        Ok(block)
+    }
+
+    /// Removes what `request` names.
+    pub(super) fn purge_request(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
+        self.removable()?;
+        let below = request.below.get();
+        if below == 1 {
+            return Ok(0);
+        }
+        if request.filter.is_all() {
+            if below > 1 {
+                return self.compact_to(below);
+            }
+            if request.keep == 0 {
+                return self.purge_to(None);
+            }
+        }
+        let Matches { total, blocks } = self.matches(&request.filter);
+        let wanted = match total {
+            Some(total) => total.saturating_sub(request.keep),
+            None if request.keep > 0 => 0,
+            None => u64::MAX,
+        };
+        if wanted == 0 {
+            return Ok(0);
+        }
+        let (mut messages, mut bytes, mut only) = (0u64, 0u64, 0u64);
+        let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
+        while messages < wanted
+            && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
+            && (below == 0 || block.first.seq < below)
+        {
+            for seq in self.matches_in_block(position, &request.filter, below, wanted - messages)? {
+                if let Some(removed) = self.take_out(seq, Removal::Request)? {
+                    messages += 1;
+                    bytes += removed.bytes;
+                    only = seq;
+                }
+            }
+            // Removals only append blocks, so the position stays valid.
+            position += 1;
+        }
+        match messages {
+            0 => {}
+            1 => {
+                let subject = request.filter.as_subject().unwrap_or_default();
+                self.effects.push_back(StoreEffect::Removed {
+                    sequence: StreamSequence::new(only),
+                    subject: Bytes::copy_from_slice(subject),
+                    bytes,
+                });
+            }
+            _ => self.effects.push_back(StoreEffect::RemovedMany { messages, bytes }),
+        }
+        self.tidy()?;
+        Ok(messages)
+    }
+
+    /// How many messages match, and in which blocks they may be.
+    fn matches(&self, filter: &SubjectFilter) -> Matches {
+        if filter.is_all() {
+            return Matches { total: Some(self.totals.messages), blocks: 0..=u32::MAX };
+        }
+        if let SubjectFilter::Literal(subject) = filter
+            && !sublist_indexes(subject)
+        {
+            // Subjects that are not indexed need a scan.
+            return Matches { total: None, blocks: 0..=u32::MAX };
+        }
+        let (mut total, mut first, mut last) = (0, u32::MAX, 0);
+        filter.visit(&self.subjects, |_, info| {
+            total += info.total;
+            (first, last) = (first.min(info.first_block), last.max(info.last_block));
+            true
+        });
+        Matches { total: Some(total), blocks: first..=last }
+    }
+
+    /// The first matches in a block below `below`, if that is not 0; at most `max`. One way through all
+    /// records costs less than looking for each match.
+    fn matches_in_block(
+        &mut self,
+        position: usize,
+        filter: &SubjectFilter,
+        below: u64,
+        max: u64,
+    ) -> StoreResult<Vec<u64>> {
+        let mut found = Vec::new();
+        if self.blocks[position].is_empty() {
+            return Ok(found);
+        }
+        self.load_block(position)?;
+        let prefix = filter.literal_prefix();
+        let from = self.blocks[position].first.seq;
+        if let Some(loaded) = &mut self.blocks[position].loaded {
+            loaded.visit_from(from, |seq, subject| {
+                crate::util::cpu_yield::offer_in_round(seq);
+                if below > 0 && seq >= below {
+                    return false;
+                }
+                if subject.starts_with(prefix) && filter.matches(subject) {
+                    found.push(seq);
+                }
+                (found.len() as u64) < max
+            });
+        }
+        Ok(found)
+    }
+
+    /// Removes everything below `seq`.
+    pub(super) fn compact_to(&mut self, seq: u64) -> StoreResult<u64> {
+        self.removable()?;
+        if seq == 0 {
+            return self.purge_to(None);
+        }
+        // An empty stream that has used all sequences begins after the last one.
+        if seq > MAX_SEQUENCE + 1 {
+            return Err(StoreError::SequencesExhausted);
+        }
+        if seq > self.totals.last.seq {
+            return self.purge_to(Some(seq));
+        }
+        if self.totals.messages == 0 || seq <= self.totals.first.seq {
+            return Ok(0);
+        }
+        self.bury_displaced()?;
+        let (mut messages, mut bytes) = (0, 0);
+        let mut position = 0;
+        while let Some(block) = self.blocks.get(position)
+            && block.last.seq < seq
+        {
+            if !block.is_empty() {
+                let (gone, size) = self.empty_block(position, Removal::Request)?;
+                messages += gone;
+                bytes += size;
+            }
+            position += 1;
+        }
+        if let Some(block) = self.blocks.get(position)
+            && block.first.seq < seq
+            && !block.is_empty()
+        {
+            let (gone, size) = self.remove_head(position, seq)?;
+            messages += gone;
+            bytes += size;
+        }
+        self.select_first();
+        if self.totals.messages > 0 {
+            let position = self.position_of(self.totals.first.seq).unwrap_or_default();
+            self.refresh_first_time(position)?;
+            self.select_first();
+        }
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
+        self.tidy()?;
+        Ok(messages)
+    }
+
+    /// Removes the messages of one block that are below `seq`, with a tombstone for each, or by
+    /// rewriting the block when most of it goes.
+    fn remove_head(&mut self, position: usize, seq: u64) -> StoreResult<(u64, u64)> {
+        self.load_block(position)?;
+        let block = &self.blocks[position];
+        let index = block.index;
+        let goes = block.messages - block.live_from(seq);
+        let rewrite = block.raw_len > 2 << 20 && goes * 2 > block.messages && self.has_ample_room();
+        let (mut messages, mut bytes) = (0, 0);
+        let mut unburied = Vec::new();
+        while let Some(block) = self.blocks.get(position)
+            && let Some(first) = block.next_live(block.first.seq)
+            && first < seq
+        {
+            match self.take_out(first, if rewrite { Removal::Replay } else { Removal::Request })? {
+                Some(removed) => {
+                    messages += 1;
+                    bytes += removed.bytes;
+                    if rewrite {
+                        unburied.push(first);
+                    }
+                }
+                None if self.blocks.get(position).is_some_and(|b| b.is_live(first)) => break,
+                None => {}
+            }
+        }
+        if rewrite {
+            // These removals have no tombstones, so the rewrite must be durable before anything relies on it, and
+            // the files of dropped blocks must be gone first.
+            self.tidy()?;
+            self.sync_now()?;
+            if let Some(position) = self.position_of_block(index) {
+                match self.rewrite_live(position) {
+                    Err(error) if error.is_passing() => {
+                        let timestamp = self.totals.last.timestamp;
+                        for seq in unburied {
+                            self.append_tombstone(seq, timestamp)?;
+                        }
+                    }
+                    rewritten => rewritten?,
+                }
+                self.sync_names()?;
+            }
+        }
+        Ok((messages, bytes))
+    }
+
+    /// Removes everything above `seq`, which becomes the last sequence.
+    pub(super) fn truncate_to(&mut self, seq: u64, now: Timestamp) -> StoreResult<()> {
+        self.writable()?;
+        self.settle_sync()?;
+        self.give_up_lost(seq.saturating_add(1), u64::MAX);
+        if seq == 0 {
+            return self.reset(now);
+        }
+        if seq >= self.totals.last.seq {
+            return if seq == self.totals.last.seq { Ok(()) } else { Err(StoreError::Eof) };
+        }
+        self.windows.clear();
+        self.bury_displaced()?;
+        self.sync_now()?;
+        self.drop_index_file()?;
+        self.sync_names()?;
+        let before = self.totals;
+        let position = self.position_of_cut(seq);
+        let timestamp = self.truncated_time(position, seq)?;
+        let absent = self.position_of(seq).is_none();
+        // The blocks to be removed may hold tombstones, so copy those to new blocks first. Tombstones below the cut
+        // are kept; those above it only until their records are gone.
+        let (mut kept, store_queue) =
+            self.tombstones_behind(position, seq)?.into_iter().partition::<Vec<_>, _>(below(seq));
+        if absent {
+            // No message has the new last sequence, so only this tombstone preserves it.
+            kept.push((seq, timestamp));
+        }
+        let end = self.blocks.len();
+        self.append_block_of_tombstones(kept)?;
+        let kept_end = self.blocks.len();
+        self.append_block_of_tombstones(store_queue)?;
+        self.sync_now()?;
+        let store_queue = self.blocks.split_off(kept_end);
+        let spared = self.blocks.split_off(end);
+        let behind = self.blocks.split_off(self.blocks.len().min(position + 1));
+        self.unlink_blocks(behind)?;
+        if position < self.blocks.len() {
+            self.cut_block(position, seq, timestamp)?;
+            let block = &self.blocks[position];
+            if !spared.is_empty() && self.compression == StoreCompression::S2 {
+                // It is not the last block any more.
+                self.maintenance.compress.insert(block.index);
+            }
+        }
+        self.unlink_blocks(store_queue)?;
+        for mut block in spared {
+            block.last = Mark { seq, timestamp };
+            block.set_empty();
+            block.file_first = seq + 1;
+            self.blocks.push_back(block);
+        }
+        self.totals.last = Mark { seq, timestamp };
+        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
+        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+        self.select_first();
+        self.sync_now()?;
+        if !self.subjects.is_empty() {
+            self.rebuild_subjects();
+        }
+        self.expiry.truncate(seq);
+        self.maintenance.emptied = true;
+        self.tidy()?;
+        self.sync_now()?;
+        self.dirty = true;
+        let messages = before.messages - self.totals.messages.min(before.messages);
+        let bytes = before.bytes - self.totals.bytes.min(before.bytes);
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
+        Ok(())
+    }
+
+    /// The block that a truncation to `seq` ends.
+    fn position_of_cut(&self, seq: u64) -> usize {
+        let position = self.position_at_or_after(seq);
+        if self
+            .blocks
+            .get(position)
+            .is_some_and(|block| !block.is_empty() && block.first.seq <= seq)
+        {
+            return position;
+        }
+        // A crash may have lost messages around the cut but left their tombstones. Those must go too, because the
+        // sequences are reused.
+        self.blocks.range(..position).rposition(|block| !block.is_empty()).unwrap_or(0)
+    }
+
+    /// Writes tombstones to new blocks.
+    fn append_block_of_tombstones(&mut self, tombstones: Vec<(u64, i64)>) -> StoreResult<()> {
+        if !tombstones.is_empty() {
+            self.roll()?;
+        }
+        for (target, timestamp) in tombstones {
+            self.append_tombstone(target, timestamp)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the files of blocks, the newest first, and makes it durable that they are gone.
+    fn unlink_blocks(&mut self, blocks: VecDeque<Block>) -> StoreResult<()> {
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        for block in blocks.into_iter().rev() {
+            for path in [self.paths.block(block.index), self.paths.block_key(block.index)] {
+                if let Err(error) = remove_file_if_exists(self.disk.as_ref(), &path) {
+                    return Err(self.fail(disk_error("remove", &path, &error)));
+                }
+            }
+            self.maintenance.forget_block(block.index);
+        }
+        self.names_changed = true;
+        self.sync_names()
+    }
+
+    fn truncated_time(&mut self, position: usize, seq: u64) -> StoreResult<i64> {
+        let Some(block) = self.blocks.get(position) else {
+            return Ok(self.totals.last.timestamp);
+        };
+        if !block.is_live(seq) {
+            return Ok(block.last.timestamp);
+        }
+        self.load_block(position)?;
+        let block = &self.blocks[position];
+        Ok(block.timestamp(seq).unwrap_or(block.last.timestamp))
+    }
+
+    /// The tombstones in the blocks from `position` on that refer to earlier blocks, except those for `seq`, the
+    /// sequence of the cut.
+    fn tombstones_behind(&mut self, position: usize, seq: u64) -> StoreResult<Vec<(u64, i64)>> {
+        let mut kept = Vec::new();
+        for at in position..self.blocks.len() {
+            let block = &self.blocks[at];
+            if block.prior_tombstones == PriorTombstones::None {
+                continue;
+            }
+            if at == position && block.file_first <= seq {
+                // This block is cut, and its own tombstones are looked at then.
+                continue;
+            }
+            let was_loaded = block.is_loaded();
+            self.load_block(at)?;
+            let block = &mut self.blocks[at];
+            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            each_record(&content, &block.hash, |raw, _| {
+                if raw.kind == RecordKind::Tombstone && raw.seq != seq {
+                    kept.push((raw.seq, raw.timestamp));
+                }
+            });
+            if !was_loaded {
+                block.unload();
+            }
+        }
+        Ok(kept)
+    }
+
+    /// Takes all records of sequences above `seq` out of a block.
+    fn cut_block(&mut self, position: usize, seq: u64, timestamp: i64) -> StoreResult<()> {
+        self.load_block(position)?;
+        let block = &mut self.blocks[position];
+        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        // Tombstones of sequences that will be given out again must go too.
+        let mut kept = Vec::with_capacity(content.len());
+        each_record(&content, &block.hash, |raw, bytes| {
+            if raw.seq <= seq {
+                kept.extend_from_slice(bytes);
+            }
+        });
+        let path = self.paths.block(block.index);
+        let in_place = content.starts_with(&kept) && !block.sealed && is_raw_file(self, position);
+        let block = &mut self.blocks[position];
+        let result = if in_place {
+            cut_file(self.disk.as_ref(), &path, block, kept.len() as u64)
+        } else {
+            block.file = None;
+            replace_block(self.disk.as_ref(), &path, block.key.as_ref(), kept.clone())
+                .and_then(|()| self.disk.sync_dir(&self.paths.msgs))
+        };
+        if let Err(error) = result {
+            return Err(self.fail(disk_error("truncate", &path, &error)));
+        }
+        let block = &mut self.blocks[position];
+        block.counted = None;
+        block.sealed = false;
+        block.packed = false;
+        block.unsynced = false;
+        block.raw_len = kept.len() as u64;
+        block.written = block.raw_len;
+        block.last_checksum = trailing_checksum(&kept).unwrap_or_default();
+        let kept = Bytes::from(kept);
+        block.told = highest(&kept, &block.hash);
+        let gone = block.live_from(seq + 1);
+        block.messages = block.messages.saturating_sub(gone);
+        block.deleted.remove_above(seq);
+        if block.last.seq > seq {
+            block.last = Mark { seq, timestamp };
+        }
+        block.file_first = block.file_first.min(seq + 1);
+        if block.messages == 0 {
+            block.set_empty();
+        }
+        block.loaded = Some(Loaded::whole(kept));
+        block.bytes = block.live_bytes_loaded();
+        if let Some(missing) = block.index_loaded() {
+            self.declare_lost(position, missing);
+        }
+        Ok(())
+    }
+
+    /// Removes everything and forgets the sequences: numbering starts again.
+    fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
+        let Totals { messages, bytes, .. } = self.totals;
+        self.windows.clear();
+        self.doomed.clear();
+        self.doomed_unsynced.clear();
+        self.drop_index_file()?;
+        let mut files = Vec::new();
+        while let Some(block) = self.blocks.pop_back() {
+            files.push(self.paths.block(block.index));
+            files.push(self.paths.block_key(block.index));
+        }
+        // Blocks that were dropped before must not come back either.
+        if let Ok(entries) = self.disk.list(&self.paths.msgs) {
+            for entry in entries.into_iter().rev() {
+                if super::files::numbered(&entry.name, ".blk").is_some()
+                    || super::files::numbered(&entry.name, ".key").is_some()
+                {
+                    files.push(self.paths.msgs.join(entry.name));
+                }
+            }
+        }
+        for path in files {
+            if let Err(error) = remove_file_if_exists(self.disk.as_ref(), &path) {
+                return Err(self.fail(disk_error("remove", &path, &error)));
+            }
+        }
+        self.names_changed = true;
+        self.sync_names()?;
+        self.unsynced.clear();
+        self.subjects.clear();
+        self.expiry.clear();
+        self.maintenance.forget_all_blocks(0);
+        self.totals = Totals::default();
+        self.totals.last.timestamp = 0;
+        self.roll()?;
+        self.totals.last.timestamp = now.nanos();
+        self.totals.first = Mark::default();
+        if let Some(block) = self.blocks.back_mut() {
+            block.last.timestamp = now.nanos();
+        }
+        self.sync_now()?;
+        self.dirty = true;
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
+        Ok(())
+    }
+
+    /// Removes the messages of a replica's delete blocks.
+    pub(super) fn remove_deleted(
+        &mut self,
+        blocks: &[crate::store::deletes::DeleteBlock],
+    ) -> StoreResult<()> {
+        self.removable()?;
+        for block in blocks {
+            let (first, last, _) = block.state();
+            if first > self.totals.last.seq {
+                break;
+            }
+            if matches!(block, crate::store::deletes::DeleteBlock::Range { .. }) {
+                self.empty_blocks_within(first, last)?;
+            }
+            let mut seq = first.max(self.totals.first.seq);
+            while seq <= last
+                && let Some((live, _)) = self.find_next(&SubjectFilter::All, seq)?
+                && live <= last
+            {
+                let listed = match block {
+                    crate::store::deletes::DeleteBlock::Range { .. } => true,
+                    crate::store::deletes::DeleteBlock::Set(set) => set.contains(live),
+                    crate::store::deletes::DeleteBlock::List(list) => {
+                        list.binary_search(&live).is_ok()
+                    }
+                };
+                if listed && let Some(removed) = self.take_out(live, Removal::Request)? {
+                    self.effects.push_back(StoreEffect::Removed {
+                        sequence: StreamSequence::new(live),
+                        subject: removed.subject,
+                        bytes: removed.bytes,
+                    });
+                }
+                seq = live + 1;
+            }
+        }
+        self.tidy()
+    }
+}
+
+impl FileStore {
+    /// Empties the blocks that lie wholly in a range of deletes. They leave no tombstones, so
+    /// their files have to go: the last block stays, and so do blocks with tombstones that
+    /// earlier ones need.
+    fn empty_blocks_within(&mut self, first: u64, last: u64) -> StoreResult<()> {
+        let inside =
+            |block: &Block| !block.is_empty() && block.first.seq >= first && block.last.seq <= last;
+        let (mut messages, mut bytes, mut position) = (0, 0, 0);
+        while position + 1 < self.blocks.len() {
+            let goes = inside(&self.blocks[position]) && !self.has_needed_tombstones(position);
+            if goes {
+                if messages == 0 {
+                    self.bury_displaced()?;
+                }
+                let (gone, size) = self.empty_block(position, Removal::Request)?;
+                messages += gone;
+                bytes += size;
+            }
+            position += 1;
+        }
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
+        self.tidy()
+    }
+}
+
+fn below(seq: u64) -> impl FnMut(&(u64, i64)) -> bool {
+    move |(target, _)| *target < seq
+}
+
+fn cut_file(
+    disk: &dyn crate::disk::Disk,
+    path: &std::path::Path,
+    block: &mut Block,
+    len: u64,
+) -> std::io::Result<()> {
+    if block.file.is_none() {
+        block.file = Some(std::sync::Arc::from(disk.open(path, OpenMode::ReadWrite)?));
+    }
+    if let Some(file) = &block.file {
+        file.set_len(len)?;
+        file.sync_data()?;
+    }
+    Ok(())
+}
+
+fn is_raw_file(store: &FileStore, position: usize) -> bool {
+    let Some(block) = store.blocks.get(position) else { return false };
+    let path = store.paths.block(block.index);
+    store.disk.metadata(&path).is_ok_and(|found| found.len == block.raw_len)
+        && !super::maintenance::file_is_compressed(store, block)
+}
+
+/// The highest sequence of the records of a block.
+pub(super) fn highest(content: &[u8], hash: &NamedHash) -> u64 {
+    let mut highest = 0;
+    each_record(content, hash, |raw, _| highest = highest.max(raw.seq));
+    highest
+}
+
+/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose the records after it.
+pub(super) fn each_record(
+    content: &[u8],
+    hash: &NamedHash,
+    mut visit: impl FnMut(&RawRecord, &[u8]),
+) {
+    scan_verified(content, hash, &mut |item| {
+        if let ScanItem::Record(at, record) = item
+            && let Some(bytes) = content.get(at..at + record.len)
+        {
+            visit(record, bytes);
+        }
+    });
+}

@@ -1,0 +1,546 @@
+//! Recovers a store from its blocks when there is no valid index file.
+//!
+//! Ordinary blocks do not depend on earlier ones, so they are read in parallel, which is most of the work. The
+//! results are then merged in order. Unusual blocks (damaged, needing a key change, or with repeated sequences) are
+//! read again during the merge.
+
+use std::cmp::Reverse;
+use std::io;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::FileStore;
+use super::block::{Block, MAX_SPAN, Mark};
+use super::block_scan::{BlockScan, Findings, Tombstone};
+use super::encryption::{AssetKey, EncryptionConfig};
+use super::files::{BlockContent, Paths, disk_error, numbered, read_block, replace_block};
+use super::index_db::{IndexFile, IndexedBlock};
+use super::purge::each_record;
+use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next, trailing_checksum};
+use super::remove::Removal;
+use super::scan::{last_before_damage, scan_verified};
+use super::subject_totals::SubjectTotals;
+use crate::config::PersistMode;
+use crate::disk::{Disk, Durability, OpenMode, remove_file_if_exists, staging_path, written_len};
+use crate::store::error::{StoreError, StoreResult};
+use crate::util::parallel::{ParallelFor, all_computed};
+
+/// A skip may stand for so many sequences inside a block; more go into a block of their own.
+const MAX_TRAILING_GAP: u64 = 64 << 10;
+
+/// How many blocks are read ahead.
+const AHEAD: usize = 4;
+
+/// A block's key and whether it has to be replaced.
+pub(super) struct BlockKey {
+    pub key: Option<AssetKey>,
+    pub convert: bool,
+}
+
+/// What reading a block needs of its store.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    disk: &'a dyn Disk,
+    paths: &'a Paths,
+    encryption: Option<&'a EncryptionConfig>,
+    stream: &'a str,
+}
+
+/// A block that was read in parallel, with its stream-wide findings.
+struct ScannedBlock {
+    block: Block,
+    findings: Findings,
+}
+
+impl Source<'_> {
+    /// The key of a block: `None` inside when blocks are not encrypted. `Ok(None)` when its key
+    /// file cannot be opened.
+    pub fn block_key(&self, index: u32) -> StoreResult<Option<BlockKey>> {
+        let path = self.paths.block_key(index);
+        let file = match self.disk.read(&path) {
+            Ok(file) => Some(file),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(disk_error("read", &path, &error)),
+        };
+        match (self.encryption, file) {
+            (None, None) => Ok(Some(BlockKey { key: None, convert: false })),
+            (None, Some(_)) => Err(StoreError::NoMainKey),
+            (Some(_), None) => Ok(Some(BlockKey { key: None, convert: true })),
+            (Some(encryption), Some(file)) => {
+                let context = format!("{}:{index}", self.stream);
+                match encryption.open_key_file(&context, &file) {
+                    Ok((key, convert)) => Ok(Some(BlockKey { key: Some(key), convert })),
+                    Err(_) => Ok(None),
+                }
+            }
+        }
+    }
+
+    /// Reads a block and counts its subjects, unless something about it is odd.
+    fn read_ordinary(&self, number: u32, totals: &SubjectTotals) -> Option<ScannedBlock> {
+        let path = self.paths.block(number);
+        let BlockKey { key, convert: false } = self.block_key(number).ok()?? else { return None };
+        let hash = NamedHash::for_block(self.stream, number);
+        let content = read_block(self.disk, &path, key.as_ref(), &hash).ok()?;
+        let mut findings = Findings::default();
+        let mut scan = BlockScan::new(&content.data, number, hash.clone(), Mark::default());
+        scan_verified(&content.data, &hash, &mut |item| scan.take(item, &mut findings));
+        scan.finish(&mut findings);
+        let is_odd = scan.damaged_bytes > 0
+            || content.damage.is_some()
+            || scan.depends
+            || self.disk.exists(&staging_path(&path));
+        if is_odd || scan.first_in_file.is_none() {
+            return None;
+        }
+        totals.add(&scan.subjects, number);
+        let mut block = scan.block;
+        describe(&mut block, &content, key);
+        Some(ScannedBlock { block, findings })
+    }
+}
+
+/// Sets a block's key, lengths and checksum from its file.
+fn describe(block: &mut Block, content: &BlockContent, key: Option<AssetKey>) {
+    block.key = key;
+    block.raw_len = content.data.len() as u64;
+    block.written = block.raw_len;
+    block.last_checksum = trailing_checksum(&content.data).unwrap_or_default();
+    block.sealed = content.compressed;
+}
+
+impl FileStore {
+    pub(super) fn source(&self) -> Source<'_> {
+        Source {
+            disk: self.disk.as_ref(),
+            paths: &self.paths,
+            encryption: self.encryption.as_ref(),
+            stream: &self.config.name,
+        }
+    }
+
+    /// Reads every block, with as many threads as `spread` has.
+    pub(super) fn recover_from_blocks(
+        &mut self,
+        prior: Option<&IndexFile>,
+        spread: &ParallelFor,
+    ) -> StoreResult<()> {
+        self.drop_index_file()?;
+        let numbers = self.block_numbers()?;
+        let totals = SubjectTotals::default();
+        let source = self.source();
+        let places: Vec<usize> = (0..numbers.len()).collect();
+        let ordinary = all_computed(spread, &places, |at| {
+            if let Some(later) = numbers.get(at + AHEAD) {
+                self.disk.read_ahead(&self.paths.block(*later));
+            }
+            source.read_ordinary(numbers[*at], &totals)
+        });
+        let mut findings = Findings::default();
+        let (mut before, mut miscounted) = (Mark::default(), false);
+        for (number, ordinary) in numbers.iter().zip(ordinary) {
+            match ordinary {
+                Some(read) if read.block.file_first > before.seq => {
+                    findings.append(read.findings, read.block.file_first);
+                    self.blocks.push_back(read.block);
+                }
+                read => {
+                    miscounted |= read.is_some();
+                    let is_last = numbers.last() == Some(number);
+                    self.recover_block(*number, is_last, before, &mut findings, &totals)?;
+                }
+            }
+            if let Some(block) = self.blocks.back()
+                && block.last.seq >= before.seq
+            {
+                before = block.last;
+            }
+        }
+        totals.move_to(&mut self.subjects);
+        self.maintenance.next_block_index = numbers.last().map_or(1, |last| last.saturating_add(1));
+        self.remove_orphan_keys(&numbers);
+        let mut last = findings.last;
+        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
+        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+        let mut restore_last = false;
+        if let Some(prior) = prior {
+            let rolls_back =
+                self.config.num_replicas > 1 || self.config.persist_mode == PersistMode::Async;
+            if prior.last_seq > last.seq && !rolls_back {
+                last = Mark { seq: prior.last_seq, timestamp: prior.last_time };
+                restore_last = true;
+            }
+            missing_from(prior, &numbers, findings.last.seq, restore_last, &mut findings);
+        }
+        self.totals.last = last;
+        self.settle_last_block(last)?;
+        self.select_first();
+        if miscounted {
+            self.rebuild_subjects();
+        }
+        if last.seq == 0 && self.totals.messages == 0 {
+            self.totals.first = Mark::default();
+        }
+        if restore_last {
+            self.append_tombstone(last.seq, last.timestamp)?;
+        }
+        self.report_lost(&findings, prior);
+        self.apply_tombstones(&mut findings.tombstones)?;
+        for repeated in &findings.repeated {
+            let block = self.position_of(repeated.seq).and_then(|at| self.blocks.get(at));
+            if !block.is_some_and(|block| block.is_live(repeated.seq)) {
+                // Without a tombstone, the duplicate would count as a message once the earlier block is gone.
+                self.append_tombstone(repeated.seq, repeated.timestamp)?;
+            }
+        }
+        self.dirty = true;
+        Ok(())
+    }
+
+    /// Lets the last block end with the stream's last sequence.
+    fn settle_last_block(&mut self, last: Mark) -> StoreResult<()> {
+        let mut previous = Mark::default();
+        for block in &mut self.blocks {
+            if block.is_empty() {
+                block.last = if block.last.seq > previous.seq { block.last } else { previous };
+                block.set_empty();
+            }
+            previous = block.last;
+        }
+        let Some(block) = self.blocks.back_mut() else { return Ok(()) };
+        if block.last.seq >= last.seq {
+            return Ok(());
+        }
+        if block.is_empty() {
+            block.last = last;
+            block.set_empty();
+        } else if last.seq - block.last.seq <= MAX_TRAILING_GAP {
+            block.deleted.insert_range(block.last.seq + 1..=last.seq);
+            block.last = last;
+        } else {
+            self.roll()?;
+        }
+        Ok(())
+    }
+
+    fn recover_block(
+        &mut self,
+        number: u32,
+        is_last: bool,
+        before: Mark,
+        findings: &mut Findings,
+        totals: &SubjectTotals,
+    ) -> StoreResult<()> {
+        let path = self.paths.block(number);
+        let Some(BlockKey { mut key, convert }) = self.source().block_key(number)? else {
+            let len = self.disk.metadata(&path).map_or(0, |found| found.len);
+            findings.lost_bytes += len;
+            self.set_aside(number, "its key file cannot be opened");
+            return Ok(());
+        };
+        let hash = self.hash_for_block(number);
+        let mut content = read_block(self.disk.as_ref(), &path, key.as_ref(), &hash)
+            .map_err(|error| disk_error("read", &path, &error))?;
+        if let Some((staged_key, staged)) = self.finish_conversion(number, &content, &key, &hash) {
+            content = staged;
+            key = staged_key;
+        }
+        // A block whose key file is missing only looks damaged.
+        let is_readable = !convert || key.is_some() || has_record(&content.data, &hash);
+        if self.keeps_damage_as_gap && is_readable && !content.compressed {
+            self.skip_damaged_end(number, key.as_ref(), findings.last.seq, &mut content.data)
+                .map_err(|error| disk_error("write", &path, &error))?;
+        }
+        let mut scan = BlockScan::new(&content.data, number, hash.clone(), before);
+        scan_verified(&content.data, &hash, &mut |item| scan.take(item, findings));
+        let is_plain = !content.compressed && content.damage.is_none();
+        let only_end = is_plain && scan.damaged_bytes > 0 && scan.is_sound_to_its_end();
+        let ends_in_a_part = only_end && is_last && scan.ends_in_a_part();
+        if ends_in_a_part {
+            scan.pass_over_end();
+        }
+        scan.cut_off(content.missing);
+        scan.finish(findings);
+        let is_unreadable = !content.data.is_empty() || content.missing > 0;
+        if scan.records == 0 && is_unreadable && !ends_in_a_part {
+            self.set_aside(number, "no record of it can be proved");
+            return Ok(());
+        }
+        totals.add(&scan.subjects, number);
+        let BlockScan { mut block, damaged_bytes, end, .. } = scan;
+        describe(&mut block, &content, key);
+        let damaged = damaged_bytes > 0 || content.damage.is_some();
+        let converts = convert || (self.encryption.is_some() && block.key.is_none());
+        if damaged {
+            self.warn(format!(
+                "Message block {number}.blk is damaged: {damaged_bytes} bytes hold no provable \
+                 record"
+            ));
+        }
+        if only_end && !converts {
+            self.cut_end(&mut block, &content.data, end);
+        } else if damaged || converts {
+            let sound = sound_records(&content.data, &block.hash);
+            self.replace_recovered(&mut block, sound, converts)?;
+        }
+        if self.disk.exists(&staging_path(&path)) {
+            let _ = remove_file_if_exists(self.disk.as_ref(), &staging_path(&path));
+        }
+        self.blocks.push_back(block);
+        Ok(())
+    }
+
+    /// If a block ends in damage, appends a skip of the next sequence to its file and to `data`.
+    /// `before` is the highest sequence of the earlier blocks.
+    fn skip_damaged_end(
+        &self,
+        number: u32,
+        key: Option<&AssetKey>,
+        before: u64,
+        data: &mut Bytes,
+    ) -> io::Result<()> {
+        let (path, hash) = (self.paths.block(number), self.hash_for_block(number));
+        let written = written_len(&self.disk.read(&path)?);
+        let Some(last) = last_before_damage(data, written, &hash) else { return Ok(()) };
+        let (mut skip, offset) = (Vec::new(), data.len() as u64);
+        let seq = last.max(before).saturating_add(1).min(MAX_SEQUENCE);
+        NewRecord::skip(seq, self.now).encode(&mut skip, &hash);
+        *data = [&data[..], &skip[..]].concat().into();
+        if let Some(key) = key {
+            key.apply_keystream(&mut skip, offset);
+        }
+        let file = self.disk.open(&path, OpenMode::ReadWrite)?;
+        file.write_at(&skip, offset)?;
+        file.sync_data()
+    }
+
+    /// Cuts off what follows the last record of a block. That takes no room on the disk.
+    fn cut_end(&mut self, block: &mut Block, content: &Bytes, end: usize) {
+        let path = self.paths.block(block.index);
+        let cut = self.disk.open(&path, OpenMode::ReadWrite).and_then(|file| {
+            file.set_len(end as u64)?;
+            file.sync_data()
+        });
+        if let Err(error) = cut {
+            // It is stepped over whenever the block is read; nothing can be appended behind it.
+            block.sealed = true;
+            self.warn(format!("Could not cut {}: {error}", path.display()));
+            return;
+        }
+        block.raw_len = end as u64;
+        block.written = block.raw_len;
+        block.last_checksum = trailing_checksum(&content[..end]).unwrap_or_default();
+    }
+
+    /// An encryption conversion interrupted between its two renames leaves a key that does not fit the block. Uses
+    /// the staged block instead, or reads the block as unencrypted.
+    fn finish_conversion(
+        &mut self,
+        number: u32,
+        content: &BlockContent,
+        key: &Option<AssetKey>,
+        hash: &NamedHash,
+    ) -> Option<(Option<AssetKey>, BlockContent)> {
+        if key.is_none() || content.data.is_empty() || has_record(&content.data, hash) {
+            return None;
+        }
+        let path = self.paths.block(number);
+        let staged = staging_path(&path);
+        if let Ok(found) = read_block(self.disk.as_ref(), &staged, key.as_ref(), hash)
+            && has_record(&found.data, hash)
+            && self.disk.rename(&staged, &path).is_ok()
+        {
+            self.names_changed = true;
+            return Some((key.clone(), found));
+        }
+        let plain = read_block(self.disk.as_ref(), &path, None, hash).ok()?;
+        has_record(&plain.data, hash).then_some((None, plain))
+    }
+
+    /// Rewrites a block that was found damaged, or that is to be encrypted anew.
+    fn replace_recovered(
+        &mut self,
+        block: &mut Block,
+        content: Vec<u8>,
+        convert: bool,
+    ) -> StoreResult<()> {
+        let path = self.paths.block(block.index);
+        let mut staged_key = None;
+        if convert && let Some(encryption) = &self.encryption {
+            let context = format!("{}:{}", self.config.name, block.index);
+            let random = &mut self.random;
+            let fill = &mut |bytes: &mut [u8]| random.fill(bytes);
+            staged_key = Some(match &block.key {
+                Some(old) => encryption.reseal(&context, old, fill),
+                None => encryption.generate(&context, fill),
+            });
+        }
+        let result = match &staged_key {
+            None => replace_block(self.disk.as_ref(), &path, block.key.as_ref(), content.clone()),
+            Some((key, file)) => self.convert_files(block.index, key, file, content.clone()),
+        };
+        self.names_changed = true;
+        match result {
+            Ok(()) => {
+                if let Some((key, _)) = staged_key {
+                    block.key = Some(key);
+                }
+                block.sealed = false;
+                block.raw_len = content.len() as u64;
+                block.written = block.raw_len;
+                block.last_checksum = trailing_checksum(&content).unwrap_or_default();
+                Ok(())
+            }
+            Err(error) if staged_key.is_some() => Err(disk_error("convert", &path, &error)),
+            Err(error) => {
+                // The damage stays where it is and is stepped over whenever the block is read;
+                // nothing can be appended behind it.
+                block.sealed = true;
+                self.warn(format!("Could not rewrite {}: {error}", path.display()));
+                Ok(())
+            }
+        }
+    }
+
+    /// Puts a new key and the block encrypted with it in place. The block is staged before the
+    /// key is replaced, so that one of both names always fits the key.
+    fn convert_files(
+        &self,
+        index: u32,
+        key: &AssetKey,
+        key_file: &[u8],
+        mut content: Vec<u8>,
+    ) -> io::Result<()> {
+        let path = self.paths.block(index);
+        let staged = staging_path(&path);
+        key.apply_keystream(&mut content, 0);
+        let file = self.disk.open(&staged, OpenMode::CreateTruncate)?;
+        file.write_at(&content, 0)?;
+        file.sync_data()?;
+        drop(file);
+        self.disk.sync_dir(&self.paths.msgs)?;
+        self.disk.write_atomic(&self.paths.block_key(index), key_file, Durability::Lazy)?;
+        self.disk.rename(&staged, &path)?;
+        self.disk.sync_dir(&self.paths.msgs)
+    }
+
+    /// Renames an unreadable block to `.bad`, so that no server deletes data that an operator might still recover.
+    fn set_aside(&mut self, number: u32, reason: &str) {
+        self.warn(format!("Message block {number}.blk is set aside: {reason}"));
+        for path in [self.paths.block(number), self.paths.block_key(number)] {
+            let mut aside = path.clone().into_os_string();
+            aside.push(".bad");
+            if self.disk.exists(&path) {
+                let _ = self.disk.rename(&path, Path::new(&aside));
+            }
+        }
+        self.names_changed = true;
+    }
+
+    fn remove_orphan_keys(&mut self, numbers: &[u32]) {
+        let Ok(entries) = self.disk.list(&self.paths.msgs) else { return };
+        for entry in entries {
+            if let Some(number) = numbered(&entry.name, ".key")
+                && numbers.binary_search(&number).is_err()
+            {
+                let path = self.paths.msgs.join(entry.name);
+                let _ = remove_file_if_exists(self.disk.as_ref(), &path);
+                self.names_changed = true;
+            }
+        }
+    }
+
+    fn report_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
+        self.lost.bytes += findings.lost_bytes;
+        for (first, last) in &findings.lost_ranges {
+            let mut seq = *first;
+            while seq <= *last && (self.lost.sequences.len() as u64) < MAX_SPAN {
+                if self.position_of(seq).is_none()
+                    && prior.is_none_or(|prior| !was_dead(prior, seq))
+                {
+                    self.lost.sequences.insert(seq);
+                }
+                seq += 1;
+            }
+        }
+        if !self.lost.is_empty() {
+            self.warn(format!(
+                "Recovery lost {} messages ({} bytes)",
+                self.lost.sequences.len(),
+                self.lost.bytes
+            ));
+        }
+    }
+
+    fn apply_tombstones(&mut self, tombstones: &mut Vec<Tombstone>) -> StoreResult<()> {
+        // Of several tombstones for a sequence, keep the one in the last block.
+        tombstones.sort_unstable_by_key(|tombstone| (tombstone.seq, Reverse(tombstone.block)));
+        tombstones.dedup_by_key(|tombstone| tombstone.seq);
+        for tombstone in tombstones.iter() {
+            self.lost.sequences.remove(&tombstone.seq);
+            let block = self.position_of(tombstone.seq).and_then(|at| self.blocks.get(at));
+            let precedes = block.is_some_and(|block| block.index > tombstone.block);
+            let removed = self.take_out(tombstone.seq, Removal::Replay)?;
+            // A tombstone's block is kept only for earlier blocks. If the message is in a later one, which no store
+            // writes, it would return once the tombstone's block is gone.
+            if precedes && removed.is_some() {
+                self.append_tombstone(tombstone.seq, tombstone.timestamp)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the index covers `seq` and lists no live message for it.
+fn was_dead(prior: &IndexFile, seq: u64) -> bool {
+    let live = |block: &IndexedBlock| {
+        seq >= block.first_seq && seq <= block.last_seq && !block.deleted.contains(seq)
+    };
+    seq <= prior.last_seq && !prior.blocks.iter().any(live)
+}
+
+/// Finds messages that the index lists as live but no block holds: those of missing blocks (dropping a block would
+/// have removed the index) and, with `behind`, those after the last sequence found.
+fn missing_from(
+    prior: &IndexFile,
+    numbers: &[u32],
+    last: u64,
+    behind: bool,
+    findings: &mut Findings,
+) {
+    for listed in &prior.blocks {
+        if listed.messages() == 0 {
+            continue;
+        }
+        let absent = numbers.binary_search(&listed.index).is_err();
+        let from = if absent {
+            findings.lost_bytes += listed.bytes;
+            listed.first_seq
+        } else if behind && listed.last_seq > last {
+            listed.first_seq.max(last + 1)
+        } else {
+            continue;
+        };
+        let mut seq = from;
+        while let Some(live) = listed.deleted.next_absent(seq)
+            && live <= listed.last_seq
+        {
+            let end = listed.deleted.iter().find(|dead| *dead > live);
+            let end = end.map_or(listed.last_seq, |dead| dead - 1).min(listed.last_seq);
+            findings.lost_ranges.push((live, end));
+            seq = end + 1;
+        }
+    }
+}
+
+fn has_record(data: &Bytes, hash: &NamedHash) -> bool {
+    find_next(data, 0, hash, &|_| true).is_some()
+}
+
+/// The valid records of a block, concatenated.
+fn sound_records(data: &Bytes, hash: &NamedHash) -> Vec<u8> {
+    let mut sound = Vec::with_capacity(data.len());
+    each_record(data, hash, |_, bytes| sound.extend_from_slice(bytes));
+    sound
+}

@@ -1,0 +1,623 @@
+//! Opening a store: from its index file when that is up to date, otherwise from its blocks.
+//!
+//! Whatever mix of stale, truncated, damaged and missing files recovery finds, it keeps every record with a valid
+//! checksum and serves no other. It rewrites damaged blocks without the damage, so that the reference, which
+//! truncates a block at its first bad record, keeps the rest too.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::block::{Block, Mark, PriorTombstones};
+use super::encryption::EncryptionError;
+use super::files::{Paths, disk_error, numbered};
+use super::index_db::{IndexError, IndexFile};
+use super::readahead::Windows;
+use super::rebuild::BlockKey;
+use super::record::NamedHash;
+use super::{
+    FIRST_SHARE, FileStore, FileStoreOptions, Lost, MAX_BLOCK_SIZE, SubjectInfo, Totals, meta,
+};
+use crate::config::{StorageType, StreamConfig};
+use crate::disk::{
+    DiskJob, OpenMode, is_exhausted, is_full, read_full_at, remove_dir_if_exists,
+    remove_file_if_exists,
+};
+use crate::schedules::Schedules;
+use crate::store::StoreEffect;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::read_budget::ReadMeter;
+use crate::store::source_positions::SourcePositions;
+use crate::store::timewheel::TimeWheel;
+use crate::util::time::Timestamp;
+
+/// Why a store could not be opened.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenError(pub StoreError);
+
+impl fmt::Display for OpenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::error::Error for OpenError {}
+
+impl From<StoreError> for OpenError {
+    fn from(error: StoreError) -> OpenError {
+        OpenError(error)
+    }
+}
+
+pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
+    match error {
+        EncryptionError::BadKeySize => StoreError::EncryptionBadKeySize,
+        EncryptionError::UnableToRecoverKeys => StoreError::UnableToRecoverKeys,
+        EncryptionError::Unauthentic => StoreError::Other(error.to_string()),
+    }
+}
+
+/// The error for a directory that could not be created. A shortage keeps its kind, so that the caller tries again.
+fn not_created(what: &str, error: &std::io::Error) -> StoreError {
+    let text = format!("could not create {what} directory - {error}");
+    if is_full(error) {
+        StoreError::NoSpace(text)
+    } else if is_exhausted(error) {
+        StoreError::Exhausted(text)
+    } else {
+        StoreError::Other(text)
+    }
+}
+
+impl FileStore {
+    /// Opens a stream's store, creating its directory if needed.
+    ///
+    /// # Errors
+    /// The directory is unusable, the configuration is invalid, or the keys do not decrypt the store. Damage is not
+    /// an error: the state and the effects report it.
+    pub fn open(
+        options: FileStoreOptions,
+        config: StreamConfig,
+        now: Timestamp,
+    ) -> Result<FileStore, OpenError> {
+        if config.name.is_empty() {
+            return Err(StoreError::NameRequired.into());
+        }
+        if config.storage != StorageType::File {
+            return Err(StoreError::FileStorageRequired.into());
+        }
+        if options.block_size > MAX_BLOCK_SIZE {
+            let text = "filestore max block size is 8.00 MB".to_owned();
+            return Err(StoreError::Other(text).into());
+        }
+        let mut config = config;
+        if config.max_msgs_per_subject < -1 {
+            config.max_msgs_per_subject = -1;
+        }
+        let block_size = match options.block_size {
+            0 => meta::block_size_for(&config, 0, options.encryption.is_some()),
+            size => size,
+        };
+        let mut store = FileStore {
+            paths: Paths::new(&options.dir),
+            name_hash: NamedHash::new(&config.name),
+            disk: options.disk,
+            compression: config.compression,
+            sources: SourcePositions::of(&config),
+            sources_unsaved: false,
+            config,
+            created: options.created,
+            random: options.random,
+            encryption: options.encryption,
+            is_temporary: options.is_temporary,
+            keeps_damage_as_gap: options.keeps_damage_as_gap,
+            key: None,
+            block_size,
+            cache_bytes: options.cache_bytes,
+            cache_room: options.cache_bytes / FIRST_SHARE,
+            windows: Windows::default(),
+            meter: ReadMeter::default(),
+            last_position: Default::default(),
+            cache_expire: options.cache_expire,
+            totals: Totals::default(),
+            blocks: Default::default(),
+            subjects: Default::default(),
+            lost: Lost::default(),
+            consumers: 0,
+            failed: None,
+            can_try_again: false,
+            unmarked: BTreeSet::new(),
+            unmarkable: 0,
+            room: Default::default(),
+            closed: false,
+            unsynced: Vec::new(),
+            names_changed: false,
+            doomed: Vec::new(),
+            doomed_unsynced: Vec::new(),
+            first: DiskJob::default(),
+            meta_staged: false,
+            under_way: None,
+            durable: 0,
+            index_on_disk: false,
+            indexed_tails: Vec::new(),
+            dirty: false,
+            effects: Default::default(),
+            access: 0,
+            now: now.nanos(),
+            maintenance: super::maintenance::Maintenance::new(1),
+            expiry: Default::default(),
+            snapshots: Default::default(),
+            spare: Default::default(),
+        };
+        let is_new = !store.disk.exists(&store.paths.dir);
+        let changed = store.prepare_directories(options.unsynced_parents)?;
+        if is_new {
+            if let Err(error) = store.write_new_meta() {
+                // A partial directory would look like an unreadable stream.
+                let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
+                return Err(error.into());
+            }
+            store.names_changed = false;
+        }
+        for dir in changed {
+            // A new stream's own directory is synced after its meta files are renamed into place.
+            if !is_new || dir != store.paths.dir {
+                store.first.sync_dir(store.disk.clone(), dir);
+            }
+        }
+        let key_is_current = store.open_key()?;
+        store.finish_purge()?;
+        let convert_key = !key_is_current && store.encryption.is_some();
+        let prior = store.recover_from_index();
+        let (recovered, prior) = match prior {
+            Ok(()) => (true, None),
+            Err(prior) => (false, prior),
+        };
+        if !recovered {
+            if !is_new {
+                store.sync_found()?;
+            }
+            store.recover_from_blocks(prior.as_deref(), &options.spread)?;
+        }
+        if store.config.num_replicas > 1 && !store.lost.sequences.is_empty() {
+            // Recovery has removed the damage, so the lost sequences must be persisted now: the next open could not
+            // detect them.
+            store.expect_repairs(true);
+            store.lost.come_back = false;
+        }
+        store.after_recovery(now, convert_key)?;
+        if !is_new
+            && let Err(error) = store.sync_now()
+            && !error.is_passing()
+        {
+            return Err(error.into());
+        }
+        store.rest(now);
+        Ok(store)
+    }
+
+    /// Syncs the files of a store that was not closed cleanly, because all that recovery finds
+    /// counts as durable. The sync at the server's start does not cover a store that has failed
+    /// since, for a full disk say, and is opened again.
+    fn sync_found(&self) -> StoreResult<()> {
+        let mut job = DiskJob::default();
+        for number in self.block_numbers()? {
+            job.sync_named(self.disk.clone(), self.paths.block(number));
+        }
+        // `msgs` and the store's own directory. An interrupted creation may also have added to
+        // `streams` or `_js_`, to the account's directory and to the one above.
+        let levels = if self.meta_is_missing() { 5 } else { 2 };
+        for dir in self.paths.msgs.ancestors().take(levels) {
+            if !dir.as_os_str().is_empty() {
+                job.sync_dir(self.disk.clone(), dir.to_owned());
+            }
+        }
+        job.run().map_err(|failure| disk_error("sync", &failure.path, &failure.error()))
+    }
+
+    /// Creates the missing directories. Returns the directories that gained entries and need a sync.
+    fn prepare_directories(&mut self, unsynced_parents: usize) -> StoreResult<Vec<PathBuf>> {
+        let dir = self.paths.dir.clone();
+        let is_unsynced = |level: usize| unsynced_parents > 0 && level <= unsynced_parents;
+        let missing: Vec<PathBuf> = dir
+            .ancestors()
+            .enumerate()
+            .take_while(|(level, above)| {
+                !above.as_os_str().is_empty() && (is_unsynced(*level) || !self.disk.exists(above))
+            })
+            .map(|(_, above)| above)
+            .filter(|above| above.parent().is_some())
+            .map(Path::to_path_buf)
+            .collect();
+        match self.disk.metadata(&dir) {
+            Ok(found) if !found.is_dir => {
+                return Err(StoreError::Other("storage directory is not a directory".into()));
+            }
+            Ok(_) => {}
+            Err(_) => {
+                self.disk.create_dir_all(&dir).map_err(|error| not_created("storage", &error))?
+            }
+        }
+        let probe = dir.join("_test_");
+        let probed =
+            self.disk.open(&probe, OpenMode::Create).and_then(|_| self.disk.remove_file(&probe));
+        match probed {
+            Ok(()) => {}
+            Err(error) if is_full(&error) || is_exhausted(&error) => {}
+            Err(_) => {
+                return Err(StoreError::Other("storage directory is not writable".into()));
+            }
+        }
+        let staging = self.paths.new_msgs();
+        if !self.disk.exists(&self.paths.msgs) && !self.disk.exists(&staging) {
+            self.disk
+                .create_dir_all(&self.paths.msgs)
+                .map_err(|error| not_created("message storage", &error))?;
+            self.names_changed = true;
+        }
+        let consumers = self.paths.consumers();
+        let has_consumers = self.disk.exists(&consumers);
+        if !has_consumers {
+            self.disk
+                .create_dir_all(&consumers)
+                .map_err(|error| not_created("consumer storage", &error))?;
+        }
+        // Outermost first: a durable entry is still lost if its directory is not durable.
+        let parents = missing.iter().rev().filter_map(|made| made.parent());
+        let own = (!has_consumers || self.names_changed).then_some(dir.as_path());
+        Ok(parents.chain(own).map(Path::to_path_buf).collect())
+    }
+
+    /// Completes or rolls back an interrupted purge.
+    fn finish_purge(&mut self) -> StoreResult<()> {
+        let staging = self.paths.new_msgs();
+        let failed = |path: &Path, error: io::Error| disk_error("recover", path, &error);
+        if let Ok(entries) = self.disk.list(&staging) {
+            // An empty staged block means that its content never reached the disk. If the old message directory is
+            // still in place, the purge did not happen.
+            let old_moved = !self.disk.exists(&self.paths.msgs);
+            let complete = entries.iter().any(|entry| {
+                numbered(&entry.name, ".blk").is_some()
+                    && (old_moved
+                        || self
+                            .disk
+                            .metadata(&staging.join(&entry.name))
+                            .is_ok_and(|found| found.len > 0))
+            });
+            if complete {
+                let msgs = self.paths.msgs.clone();
+                remove_dir_if_exists(self.disk.as_ref(), &msgs)
+                    .map_err(|error| failed(&msgs, error))?;
+                self.disk.rename(&staging, &msgs).map_err(|error| failed(&staging, error))?;
+            } else {
+                for entry in &entries {
+                    if let Some(index) = numbered(&entry.name, ".key") {
+                        let path = self.paths.block(index);
+                        remove_file_if_exists(self.disk.as_ref(), &path)
+                            .map_err(|error| failed(&path, error))?;
+                    }
+                }
+                remove_dir_if_exists(self.disk.as_ref(), &staging)
+                    .map_err(|error| failed(&staging, error))?;
+            }
+            self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
+        }
+        let old = self.paths.purged();
+        if !self.disk.exists(&self.paths.msgs) {
+            if self.disk.exists(&old) {
+                // The purge stopped after its first rename and the staged directory is missing, so restore the old
+                // messages.
+                self.disk.rename(&old, &self.paths.msgs).map_err(|error| failed(&old, error))?;
+            } else {
+                self.disk
+                    .create_dir_all(&self.paths.msgs)
+                    .map_err(|error| failed(&self.paths.msgs, error))?;
+            }
+            self.disk.sync_dir(&self.paths.dir).map_err(|error| failed(&self.paths.dir, error))?;
+        }
+        if self.disk.exists(&old) {
+            self.maintenance.trash = true;
+        }
+        Ok(())
+    }
+
+    pub(super) fn block_numbers(&self) -> StoreResult<Vec<u32>> {
+        let entries =
+            self.disk.list(&self.paths.msgs).map_err(|_| StoreError::DirectoryNotReadable)?;
+        let mut numbers: Vec<u32> =
+            entries.iter().filter_map(|entry| numbered(&entry.name, ".blk")).collect();
+        numbers.sort_unstable();
+        numbers.dedup();
+        Ok(numbers)
+    }
+
+    /// Recovers from the index file if all cheap checks agree with it. On failure, returns the file's content if at
+    /// least its checksum was valid.
+    fn recover_from_index(&mut self) -> Result<(), Option<Box<IndexFile>>> {
+        let path = self.paths.index_db();
+        let file = match self.disk.read(&path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(None),
+            Err(error) => {
+                self.warn(format!("Could not read stream state file: {error}"));
+                return Err(None);
+            }
+        };
+        self.index_on_disk = true;
+        let index = match IndexFile::open(&file, &self.name_hash, self.key.as_ref()) {
+            Ok(index) => Box::new(index),
+            Err(error) => {
+                self.warn(error.to_string());
+                return Err(None);
+            }
+        };
+        self.indexed_tails.push(index.last_checksum);
+        if let Err(error) = index.check() {
+            self.warn(error.to_string());
+            // An inconsistent index is no evidence of the prior state.
+            return Err((error != IndexError::Inconsistent).then_some(index));
+        }
+        if index.blocks.is_empty() {
+            return Err(Some(index));
+        }
+        match self.adopt_index(&index) {
+            Ok(()) => Ok(()),
+            Err(reason) => {
+                self.warn(reason);
+                self.blocks.clear();
+                self.subjects.clear();
+                Err(Some(index))
+            }
+        }
+    }
+
+    fn adopt_index(&mut self, index: &IndexFile) -> Result<(), String> {
+        let numbers = self.block_numbers().map_err(|error| error.to_string())?;
+        if numbers.last().is_some_and(|last| *last > index.last_block) {
+            return Err("Stream state outdated, found extra blocks, will rebuild".into());
+        }
+        for listed in &index.blocks {
+            if numbers.binary_search(&listed.index).is_err() {
+                return Err(format!(
+                    "Stream state detected prior state, could not locate msg block {}",
+                    listed.index
+                ));
+            }
+        }
+        for listed in &index.blocks {
+            let key = self.source().block_key(listed.index).map_err(|error| error.to_string())?;
+            let Some(BlockKey { key, convert: false }) = key else {
+                return Err("Stream state outdated, encryption changed, will rebuild".into());
+            };
+            let hash = self.hash_for_block(listed.index);
+            let last = Mark { seq: listed.last_seq, timestamp: listed.last_time };
+            let mut block = Block::new(listed.index, hash, key, last);
+            block.first = Mark { seq: listed.first_seq, timestamp: listed.first_time };
+            block.messages = listed.messages();
+            block.bytes = listed.bytes;
+            block.deleted = listed.deleted.clone();
+            block.ttls = listed.ttls;
+            block.schedules = listed.schedules;
+            block.prior_tombstones = PriorTombstones::Unknown;
+            block.file_first = 1;
+            if block.messages == 0 {
+                block.set_empty();
+            }
+            let path = self.paths.block(listed.index);
+            let len = self.disk.metadata(&path).map_err(|error| error.to_string())?.len;
+            block.raw_len = len;
+            block.written = len;
+            self.blocks.push_back(block);
+        }
+        let mut previous = 0;
+        for block in &mut self.blocks {
+            // A block's file holds no message below the end of the previous block.
+            block.file_first = previous + 1;
+            if block.last.seq < previous {
+                block.last.seq = previous;
+                block.set_empty();
+            }
+            previous = block.last.seq;
+        }
+        self.check_last_block(index)?;
+        self.totals = Totals {
+            messages: index.messages,
+            bytes: index.bytes,
+            first: Mark { seq: index.first_seq, timestamp: index.first_time },
+            last: Mark { seq: index.last_seq, timestamp: index.last_time },
+        };
+        if self.totals.messages == 0 && self.totals.first.timestamp == 0 {
+            self.totals.first.timestamp = Timestamp::ZERO.nanos();
+        }
+        for subject in index.subjects.iter() {
+            let info = SubjectInfo {
+                total: subject.total,
+                first_block: subject.first_block.min(subject.last_block),
+                last_block: subject.last_block,
+                last: 0,
+            };
+            if info.total > 0 {
+                self.subjects.insert(subject.subject, info);
+            }
+        }
+        self.remove_unlisted(index, &numbers);
+        Ok(())
+    }
+
+    /// Compares the last block's checksum with the one in the index, and detects which blocks are compressed.
+    fn check_last_block(&mut self, index: &IndexFile) -> Result<(), String> {
+        let outdated =
+            || "Stream state outdated, last block has additional entries, will rebuild".to_owned();
+        let Some(block) = self.blocks.back_mut() else { return Err(outdated()) };
+        let path = self.paths.block(block.index);
+        let file = self.disk.open(&path, OpenMode::Read).map_err(|error| error.to_string())?;
+        let mut checksum = [0u8; 8];
+        if block.raw_len > 0 && block.raw_len < checksum.len() as u64 {
+            // A previously empty block holds the start of a torn record.
+            return Err(outdated());
+        }
+        if let Some(at) = block.raw_len.checked_sub(8) {
+            let got = read_full_at(file.as_ref(), &mut checksum, at);
+            if got.map_err(|error| error.to_string())? != checksum.len() {
+                return Err(outdated());
+            }
+            if let Some(key) = &block.key {
+                key.apply_keystream(&mut checksum, at);
+            }
+        }
+        if checksum != index.last_checksum {
+            return Err(outdated());
+        }
+        block.last_checksum = checksum;
+        let mut start = [0u8; 5];
+        for block in &mut self.blocks {
+            if block.raw_len < start.len() as u64 {
+                continue;
+            }
+            let path = self.paths.block(block.index);
+            let file = self.disk.open(&path, OpenMode::Read).map_err(|e| e.to_string())?;
+            let got = read_full_at(file.as_ref(), &mut start, 0).map_err(|e| e.to_string())?;
+            if let Some(key) = &block.key {
+                key.apply_keystream(&mut start, 0);
+            }
+            if got == start.len() && super::compression::is_compressed(&start) {
+                block.sealed = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes block files that the index does not list: they were dropped before it was written.
+    fn remove_unlisted(&mut self, index: &IndexFile, numbers: &[u32]) {
+        for number in numbers {
+            if index.blocks.binary_search_by_key(number, |block| block.index).is_err() {
+                self.doomed.push(self.paths.block(*number));
+                self.doomed.push(self.paths.block_key(*number));
+            }
+        }
+    }
+
+    fn after_recovery(&mut self, now: Timestamp, convert_key: bool) -> StoreResult<()> {
+        if self.blocks.is_empty()
+            && let Err(error) = self.roll()
+        {
+            self.start_block_without_file(error)?;
+        }
+        self.recover_timers(now)?;
+        self.recover_sources();
+        let counted: u64 = {
+            let mut counted = 0;
+            self.subjects.iter_unordered(|_, info| {
+                counted += info.total;
+                true
+            });
+            counted
+        };
+        if !self.subjects.is_empty() && counted > self.totals.messages {
+            self.warn(format!(
+                "Detected skew in subject-based total ({counted}) vs raw total ({}), rebuilding",
+                self.totals.messages
+            ));
+            self.rebuild_subjects();
+        }
+        // Same order as when storing: messages displaced by the per-subject limit must not count against the stream
+        // limits, or older messages would be removed in their place.
+        self.enforce_per_subject_everywhere()?;
+        self.enforce_stream_limits()?;
+        self.expire_at_open(now)?;
+        self.maintenance.emptied = true;
+        self.tidy()?;
+        // If the stream ever had messages, `first_seq` was configured later and must not remove them.
+        if self.config.first_seq > 0 && self.totals.last.seq == 0 {
+            self.compact_to(self.config.first_seq)?;
+        }
+        if convert_key || (self.meta_is_missing() && !self.has_staged_meta()) {
+            self.write_meta(convert_key)?;
+            if convert_key {
+                self.drop_index_file()?;
+            }
+        }
+        self.remove_legacy_files();
+        Ok(())
+    }
+
+    /// Releases the caches and file handles of a freshly opened store, and arms its timers.
+    fn rest(&mut self, now: Timestamp) {
+        let last = self.blocks.len().saturating_sub(1);
+        for (position, block) in self.blocks.iter_mut().enumerate() {
+            if position < last {
+                block.unload();
+            }
+            // A server may have more streams than it may have open files.
+            block.file = None;
+        }
+        self.expiry.disarm();
+        self.arm_after_open(now);
+        // The caller gets the total usage, not the individual changes made during recovery.
+        self.effects.retain(|effect| matches!(effect, StoreEffect::Warn { .. }));
+        if self.totals.bytes > 0 {
+            let bytes = i64::try_from(self.totals.bytes).unwrap_or(i64::MAX);
+            self.effects.push_back(StoreEffect::Usage { bytes });
+        }
+    }
+
+    fn recover_timers(&mut self, now: Timestamp) -> StoreResult<()> {
+        let next = self.totals.last.seq + 1;
+        if self.config.allow_msg_ttl {
+            let path = self.paths.ttl_db();
+            let (wheel, high) = match self.disk.read(&path) {
+                Err(_) => (TimeWheel::new(), 0),
+                Ok(file) => match TimeWheel::decode(&file) {
+                    Ok((wheel, high)) if high <= next => (wheel, high),
+                    Ok(_) => (TimeWheel::new(), 0),
+                    Err(error) => {
+                        self.warn(format!("Recovering TTL state from index errored: {error}"));
+                        let _ = remove_file_if_exists(self.disk.as_ref(), &path);
+                        (TimeWheel::new(), 0)
+                    }
+                },
+            };
+            self.expiry.ttls = Some(wheel);
+            let from = high.max(self.totals.first.seq);
+            if self.totals.messages > 0 && from < next {
+                self.rescan_ttls(from)?;
+            }
+        }
+        if self.config.allow_msg_schedules {
+            let path = self.paths.schedules_db();
+            let (schedules, high) = match self.disk.read(&path) {
+                Err(_) => (Schedules::new(), 0),
+                Ok(file) => match Schedules::decode(&file) {
+                    Ok((schedules, high)) if high <= next => (schedules, high),
+                    Ok(_) => (Schedules::new(), 0),
+                    Err(error) => {
+                        self.warn(format!(
+                            "Recovering message scheduling state from index errored: {error}"
+                        ));
+                        let _ = remove_file_if_exists(self.disk.as_ref(), &path);
+                        (Schedules::new(), 0)
+                    }
+                },
+            };
+            self.expiry.schedules = Some(schedules);
+            let from = high.max(self.totals.first.seq);
+            if self.totals.messages > 0 && from < next {
+                self.rescan_schedules(from, now)?;
+            }
+            if let Some(schedules) = &mut self.expiry.schedules {
+                schedules.arm(now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies `max_age` on open. With delete markers, expiry is left to the timer, because it may have to publish.
+    fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
+        if self.config.max_age > 0 && self.config.subject_delete_marker_ttl <= 0 {
+            let mut all = usize::MAX;
+            self.expire_by_age(now, &mut all)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,229 @@
+//! Restoring lost messages in a replica's store.
+//!
+//! An unreplicated store reports a damaged message once, and readers continue after it. For a replica, *lost is not
+//! deleted*: the store records lost sequences in `lost.db`, and neither readers nor the first sequence move past
+//! one until a peer sends the message or reports it as deleted.
+
+use std::collections::BTreeMap;
+
+use super::block::{Loaded, MAX_SPAN, Mark};
+use super::purge::each_record;
+use super::record::{NewRecord, RecordKind};
+use super::remove::LAST_BLOCK_IS_BOUND;
+use super::{FileStore, SubjectInfo};
+use crate::disk::{remove_file_if_exists, replace_together};
+use crate::headers;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::seqset::SequenceSet;
+use crate::store::{NewMessage, Restored, Scrubbed, StoreEffect};
+use crate::types::{MessageTtl, StreamSequence};
+use crate::util::time::Timestamp;
+
+impl FileStore {
+    /// Sets whether lost messages are expected to be repaired from a peer.
+    pub(super) fn expect_repairs(&mut self, is_replica: bool) {
+        self.lost.come_back = is_replica;
+        let remembered = self.disk.read(&self.paths.lost_db()).ok();
+        if let Some((set, _)) = remembered.as_ref().and_then(|file| SequenceSet::decode(file).ok())
+        {
+            let is_absent =
+                |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
+            let absent: Vec<u64> = set.iter().take(MAX_SPAN as usize).filter(is_absent).collect();
+            self.lost.sequences.extend(absent);
+        }
+        if remembered.is_some() || !self.lost.sequences.is_empty() {
+            self.remember_lost();
+        }
+    }
+
+    /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes them from
+    /// deleted ones.
+    pub(super) fn remember_lost(&mut self) {
+        if !self.lost.come_back {
+            return;
+        }
+        let path = self.paths.lost_db();
+        let written = if self.lost.sequences.is_empty() {
+            remove_file_if_exists(self.disk.as_ref(), &path).map(|_| ())
+        } else {
+            let mut file = Vec::new();
+            self.lost.sequences.iter().copied().collect::<SequenceSet>().encode_into(&mut file);
+            replace_together(self.disk.as_ref(), &self.paths.dir, &[(path.clone(), file)])
+        };
+        if let Err(error) = written {
+            self.warn(format!("Could not write {}: {error}", path.display()));
+        }
+    }
+
+    /// The first and last sequence that await repair.
+    pub(super) fn awaited(&self) -> Option<(u64, u64)> {
+        let lost = Some(&self.lost.sequences).filter(|_| self.lost.come_back)?;
+        Some((*lost.first()?, *lost.last()?))
+    }
+
+    /// Fails if a message in `first..=last` awaits repair.
+    pub(super) fn check_not_awaited(&self, first: u64, last: u64) -> StoreResult<()> {
+        if !self.lost.come_back || first > last {
+            return Ok(());
+        }
+        match self.lost.sequences.range(first..=last).next() {
+            Some(seq) => Err(self.lost_message(*seq)),
+            None => Ok(()),
+        }
+    }
+
+    /// Stops waiting for the messages from `first` to `last`.
+    pub(super) fn give_up_lost(&mut self, first: u64, last: u64) {
+        let before = self.lost.sequences.len();
+        self.lost.sequences.retain(|seq| !(first..=last).contains(seq));
+        if self.lost.sequences.is_empty() {
+            self.lost.bytes = 0;
+        }
+        if self.lost.sequences.len() < before {
+            self.remember_lost();
+        }
+    }
+
+    /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost. Returns the
+    /// number restored.
+    pub(super) fn restore_lost(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+        self.writable()?;
+        let mut by_block: BTreeMap<u32, BTreeMap<u64, &Restored<'_>>> = BTreeMap::new();
+        for restored in messages {
+            let seq = restored.sequence.get();
+            if self.lost.sequences.contains(&seq) && self.position_of(seq).is_none() {
+                let block = self.blocks.get(self.position_at_or_after(seq));
+                let index = block.ok_or(StoreError::NoMessageBlock)?.index;
+                by_block.entry(index).or_default().insert(seq, restored);
+            }
+        }
+        if by_block.is_empty() {
+            return Ok(0);
+        }
+        self.sync_now()?;
+        self.drop_index_file()?;
+        self.sync_names()?;
+        let mut count = 0;
+        for (index, restored) in &by_block {
+            let position = self.position_of_block(*index).ok_or(StoreError::NoMessageBlock)?;
+            self.merge_records(position, restored)?;
+            self.account_restored(position, restored);
+            count += restored.len() as u64;
+        }
+        self.sync_names()?;
+        self.remember_lost();
+        // Limits may have kept older messages in the place of the lost ones.
+        for restored in by_block.values().flat_map(BTreeMap::values) {
+            self.enforce_per_subject(restored.message.subject)?;
+        }
+        self.enforce_stream_limits()?;
+        self.effects.push_back(StoreEffect::RemovedMany { messages: 0, bytes: 0 });
+        self.tidy()?;
+        Ok(count)
+    }
+
+    /// Rewrites a block with its valid records and the restored ones, in sequence order.
+    fn merge_records(
+        &mut self,
+        position: usize,
+        restored: &BTreeMap<u64, &Restored<'_>>,
+    ) -> StoreResult<()> {
+        self.load_block(position)?;
+        let is_last = position + 1 == self.blocks.len();
+        let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
+        if restored.keys().next().is_some_and(|first| block.last.seq - first >= MAX_SPAN) {
+            return Err(StoreError::BlockSizeExceeded);
+        }
+        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        let (mut merged, mut fits) = (Vec::with_capacity(content.len()), true);
+        let mut left = restored.iter().peekable();
+        let mut add_below = |end: u64, merged: &mut Vec<u8>| {
+            while let Some((seq, restored)) = left.next_if(|(seq, _)| **seq < end) {
+                let NewMessage { subject, header, payload, .. } = restored.message;
+                let (timestamp, kind) = (restored.timestamp.nanos(), RecordKind::Message);
+                let record = NewRecord { seq: *seq, timestamp, kind, subject, header, payload };
+                fits &= record.encode(merged, &block.hash).is_some();
+            }
+        };
+        each_record(&content, &block.hash, |raw, bytes| {
+            if raw.kind != RecordKind::Tombstone {
+                add_below(raw.seq, &mut merged);
+            }
+            // A lost message that was the stream's last may have a tombstone as a placeholder.
+            if !restored.contains_key(&raw.seq) {
+                merged.extend_from_slice(bytes);
+            }
+        });
+        add_below(u64::MAX, &mut merged);
+        if !fits {
+            return Err(StoreError::MessageTooLarge);
+        }
+        self.rewrite_block(position, merged, !is_last)
+    }
+
+    fn account_restored(&mut self, position: usize, restored: &BTreeMap<u64, &Restored<'_>>) {
+        let Some(block) = self.blocks.get_mut(position) else { return };
+        for (&seq, Restored { timestamp, message, .. }) in restored {
+            let mark = Mark { seq, timestamp: timestamp.nanos() };
+            if seq < block.first.seq {
+                if seq + 1 < block.first.seq {
+                    block.deleted.insert_range(seq + 1..=block.first.seq - 1);
+                }
+                block.first = mark;
+            }
+            let (subject, header) = (message.subject, message.header);
+            let bytes =
+                super::record::stored_len(subject.len(), header.len(), message.payload.len());
+            block.deleted.remove(seq);
+            block.displaced.remove(seq);
+            block.file_first = block.file_first.min(seq);
+            block.messages += 1;
+            block.bytes += bytes;
+            block.ttls += u64::from(matches!(message.ttl, MessageTtl::Seconds(_)));
+            block.schedules += u64::from(headers::has_value(header, headers::SCHEDULE));
+            if self.totals.messages == 0 || seq < self.totals.first.seq {
+                self.totals.first = mark;
+            }
+            self.totals.messages += 1;
+            self.totals.bytes += bytes;
+            let index = block.index;
+            let fresh = SubjectInfo { total: 0, first_block: index, last_block: index, last: 0 };
+            if let Some((info, _)) = self.subjects.entry_or_insert_with(subject, || fresh) {
+                info.total += 1;
+                info.first_block = info.first_block.min(index);
+                (info.last_block, info.last) = (info.last_block.max(index), LAST_BLOCK_IS_BOUND);
+            }
+            let now = Timestamp::from_nanos(self.now);
+            self.expiry.on_stored(seq, *timestamp, message, &self.config, now);
+            self.lost.sequences.remove(&seq);
+            self.effects
+                .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
+        }
+        block.counted = None;
+        if self.lost.sequences.is_empty() {
+            self.lost.bytes = 0;
+        }
+        self.dirty = true;
+        if let Some(missing) = block.index_loaded() {
+            self.declare_lost(position, missing);
+        }
+    }
+
+    /// Rereads the first non-empty block at or after `from` from the disk, and verifies every record.
+    pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<Scrubbed>> {
+        self.open_check()?;
+        let mut positions = self.position_at_or_after(from)..self.blocks.len();
+        let has_messages = |at: &usize| self.blocks.get(*at).is_some_and(|block| !block.is_empty());
+        let Some(position) = positions.find(has_messages) else { return Ok(None) };
+        let block = &mut self.blocks[position];
+        let (next, bytes) = (StreamSequence::new(block.last.seq).next(), block.raw_len);
+        // Drop the cached copy: it says nothing about the bytes on disk.
+        let was_loaded = block.is_loaded();
+        block.unload();
+        self.load_block(position)?;
+        if let Some(block) = self.blocks.get_mut(position).filter(|_| !was_loaded) {
+            block.unload();
+        }
+        Ok(Some(Scrubbed { next, bytes }))
+    }
+}

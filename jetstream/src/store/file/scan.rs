@@ -1,0 +1,146 @@
+//! Scanning the bytes of a block that may be damaged.
+//!
+//! Every record is verified by its checksum. After an invalid record, the scan searches byte by byte for the next
+//! valid one, so that only the damaged records are lost (the reference truncates the block there).
+
+use std::ops::Range;
+
+use super::record::{NamedHash, RawRecord, Record, RecordError, RecordKind, RecordRun, find_next};
+
+/// An item found by a scan.
+#[derive(Debug)]
+pub(super) enum ScanItem<'a> {
+    /// A verified record at this offset.
+    Record(usize, &'a Record),
+    /// Bytes that are not a valid record.
+    Damage(Range<usize>),
+}
+
+/// Reports the records and the damage of `data` in the order of their offsets.
+pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut(ScanItem<'_>)) {
+    let mut at = 0usize;
+    let mut previous = 0u64;
+    let mut run = RecordRun::default();
+    while at < data.len() {
+        let start = at;
+        for (offset, record) in run.read(data, at, hash) {
+            if record.kind != RecordKind::Tombstone {
+                previous = previous.max(record.seq);
+            }
+            crate::util::cpu_yield::offer_in_round(record.seq);
+            visit(ScanItem::Record(*offset, record));
+            at = offset + record.len;
+        }
+        if at > start {
+            continue;
+        }
+        // Stale records in reused disk space have lower sequences than those before the damage, so accept only
+        // records that continue the block.
+        let found = find_next(data, at + 1, hash, &|raw| {
+            raw.kind == RecordKind::Tombstone || raw.seq > previous
+        });
+        let end = found.as_ref().map_or(data.len(), |(next, _)| *next);
+        visit(ScanItem::Damage(at..end));
+        at = end;
+    }
+}
+
+/// If damage other than a torn write follows the last message of a block, returns the highest
+/// sequence in the block, or 0 without one. Only the first `written` bytes have reached the disk.
+pub(super) fn last_before_damage(data: &[u8], written: usize, hash: &NamedHash) -> Option<u64> {
+    let (mut last, mut is_damaged) = (0, false);
+    scan_verified(data, hash, &mut |item| match item {
+        ScanItem::Record(_, record) => {
+            last = last.max(record.seq);
+            is_damaged &= record.kind == RecordKind::Tombstone;
+        }
+        ScanItem::Damage(range) => {
+            let tail = data.get(range.start..written).unwrap_or_default();
+            is_damaged |= range.end < data.len() || !is_torn(tail, hash);
+        }
+    });
+    is_damaged.then_some(last)
+}
+
+/// Whether `tail` is only the start of a record.
+fn is_torn(tail: &[u8], hash: &NamedHash) -> bool {
+    match RawRecord::parse(tail) {
+        Err(RecordError::TooShort) => true,
+        Err(RecordError::Overrun) => {
+            // A whole record with a flipped bit in its length seems to end early too.
+            let mut record = tail.to_vec();
+            !(0..32).any(|bit| {
+                record[..4].copy_from_slice(&tail[..4]);
+                record[bit / 8] ^= 1 << (bit % 8);
+                Record::read(&record, hash).is_ok()
+            })
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::file::record::NewRecord;
+
+    fn block(hash: &NamedHash, sequences: std::ops::RangeInclusive<u64>) -> Vec<u8> {
+        let mut data = Vec::new();
+        for seq in sequences {
+            let record = NewRecord {
+                seq,
+                timestamp: seq as i64,
+                kind: RecordKind::Message,
+                subject: b"foo",
+                header: b"",
+                payload: b"payload",
+            };
+            record.encode(&mut data, hash).unwrap();
+        }
+        data
+    }
+
+    fn walk(data: &[u8], hash: &NamedHash) -> (Vec<u64>, Vec<Range<usize>>) {
+        let (mut records, mut damage) = (Vec::new(), Vec::new());
+        scan_verified(data, hash, &mut |item| match item {
+            ScanItem::Record(_, record) => records.push(record.seq),
+            ScanItem::Damage(range) => damage.push(range),
+        });
+        (records, damage)
+    }
+
+    #[test]
+    fn any_damaged_byte_costs_one_record_at_most() {
+        let hash = NamedHash::for_block("S", 1);
+        let good = block(&hash, 1..=5);
+        let len = good.len() / 5;
+        for at in 0..good.len() {
+            let mut bad = good.clone();
+            bad[at] ^= 0x10;
+            let (records, damage) = walk(&bad, &hash);
+            let hit = (at / len) as u64 + 1;
+            let expected: Vec<u64> = (1..=5).filter(|seq| *seq != hit).collect();
+            if records.len() == 5 {
+                // A border between subject and payload moved; the format cannot show it.
+                assert!((20..22).contains(&(at % len)), "byte {at}");
+                continue;
+            }
+            assert_eq!(records, expected, "byte {at}");
+            let start = (hit as usize - 1) * len;
+            assert_eq!(damage.len(), 1, "byte {at}");
+            assert_eq!(damage[0], start..start + len, "byte {at}");
+        }
+    }
+
+    #[test]
+    fn cut_blocks_keep_their_whole_records() {
+        let hash = NamedHash::for_block("S", 1);
+        let good = block(&hash, 1..=3);
+        let len = good.len() / 3;
+        for cut in 0..good.len() {
+            let (records, damage) = walk(&good[..cut], &hash);
+            assert_eq!(records.len(), cut / len);
+            assert_eq!(damage.is_empty(), cut % len == 0);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! `sources.db`: the stream's position in each of its sources.
+//!
+//! The file is outside the message directory, so that it survives a purge. It is written with the index file, once
+//! all messages it covers are durable: with a position ahead of them, a lost message would never be sourced again.
+//! On open, messages stored after the file was written are rescanned, including removed ones: in a stream that
+//! retains nothing, they may be the only record of the position.
+
+use super::FileStore;
+use super::block::Loaded;
+use super::purge::each_record;
+use super::record::RecordKind;
+use crate::disk::{DiskJob, Durability, remove_file_if_exists};
+
+impl FileStore {
+    /// The file's content; `None` if the file should not exist.
+    pub(super) fn sources_content(&self) -> Option<Vec<u8>> {
+        self.sources.encode(self.totals.last.seq + 1)
+    }
+
+    /// Adds the file to a sync, behind the blocks, if a rescan would not find the positions: they
+    /// are in no message, or the sync goes on to unlink blocks.
+    pub(super) fn save_sources(&mut self, job: &mut DiskJob) {
+        if (std::mem::take(&mut self.sources_unsaved) || !self.doomed.is_empty())
+            && let Some(content) = self.sources_content()
+        {
+            job.replace_if_room(self.disk.clone(), self.paths.sources_db(), content);
+        }
+    }
+
+    /// Reads the file, then scans the messages stored since it was written.
+    pub(super) fn recover_sources(&mut self) {
+        let path = self.paths.sources_db();
+        if self.sources.is_empty() {
+            // Left over from sources that were removed.
+            let _ = remove_file_if_exists(self.disk.as_ref(), &path);
+            return;
+        }
+        let last = self.totals.last.seq;
+        if last == 0 {
+            // A replica may be killed long before its first sync, which repeats a failed write.
+            let content = self.sources_content().unwrap_or_default();
+            let _ = self.disk.write_atomic(&path, &content, Durability::Lazy);
+            self.sources_unsaved = true;
+            return;
+        }
+        self.sources.forget(|_| true);
+        let Ok(file) = self.disk.read(&path) else { return };
+        let stamp = match self.sources.decode(&file) {
+            Ok(stamp) if stamp <= last.saturating_add(1) => stamp,
+            Ok(_) => {
+                // The stream lost its tail, including messages that the file covers.
+                self.sources.forget(|position| position.sequence > 0);
+                return;
+            }
+            Err(error) => {
+                self.warn(format!("Error decoding sources state: {error}"));
+                let _ = remove_file_if_exists(self.disk.as_ref(), &path);
+                return;
+            }
+        };
+        if stamp <= last {
+            self.warn(format!(
+                "Sourcing state is outdated; attempting to recover using linear scan (seq {stamp} to {last})"
+            ));
+            self.rescan_sources(stamp);
+        }
+    }
+
+    /// Updates the source positions from every message record from `from` on, live or removed.
+    fn rescan_sources(&mut self, from: u64) {
+        for position in 0..self.blocks.len() {
+            if self.blocks[position].last.seq < from || self.load_block(position).is_err() {
+                continue;
+            }
+            let Some(block) = self.blocks.get_mut(position) else { break };
+            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            let sources = &mut self.sources;
+            each_record(&content, &block.hash, |raw, bytes| {
+                if raw.kind == RecordKind::Message
+                    && raw.seq >= from
+                    && let Some(header) = bytes.get(raw.header.clone())
+                {
+                    sources.record(header);
+                }
+            });
+        }
+    }
+}

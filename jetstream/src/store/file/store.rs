@@ -1,0 +1,458 @@
+//! The file store as a [`Store`].
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::FileStore;
+use super::files::disk_error;
+use crate::backup::Frozen;
+use crate::config::{StorageType, StreamConfig};
+use crate::disk::{DiskJob, hide_dir};
+use crate::store::deletes::DeleteBlock;
+use crate::store::error::{StoreError, StoreResult};
+use crate::store::filter::SubjectFilter;
+use crate::store::message::StoredMessage;
+use crate::store::read_budget::{ALLOWANCE, ReadMeter};
+use crate::store::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
+use crate::store::{
+    Access, DiscardNewCheck, Lookup, NewMessage, Pending, PurgeRequest, RandomSource, Restored,
+    Scrubbed, Search, Snapshot, SnapshotRequest, Store, StoreEffect, Stored,
+};
+use crate::types::{SimpleState, StreamSequence, StreamState};
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
+
+impl Store for FileStore {
+    fn config(&self) -> &StreamConfig {
+        &self.config
+    }
+
+    fn storage_type(&self) -> StorageType {
+        StorageType::File
+    }
+
+    fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored> {
+        self.record_time(now);
+        self.store(message, 0, now.nanos(), DiscardNewCheck::Enforce)
+    }
+
+    fn store_raw_message(
+        &mut self,
+        message: NewMessage<'_>,
+        sequence: StreamSequence,
+        timestamp: Timestamp,
+        check: DiscardNewCheck,
+        now: Timestamp,
+    ) -> StoreResult<Stored> {
+        self.record_time(now);
+        self.store(message, sequence.get(), timestamp.nanos(), check)
+    }
+
+    fn skip(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<StreamSequence> {
+        self.record_time(now);
+        self.skip_one(sequence.get(), false, now).map(StreamSequence::new)
+    }
+
+    fn skip_no_interest(
+        &mut self,
+        sequence: StreamSequence,
+        now: Timestamp,
+    ) -> StoreResult<StreamSequence> {
+        self.record_time(now);
+        self.skip_one(sequence.get(), true, now).map(StreamSequence::new)
+    }
+
+    fn skip_many(
+        &mut self,
+        sequence: StreamSequence,
+        count: u64,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.record_time(now);
+        self.skip_range(sequence.get(), count, now)
+    }
+
+    fn try_again(&mut self) -> StoreResult<()> {
+        self.write_again()
+    }
+
+    fn has_room(&mut self, bytes: u64) -> bool {
+        self.write_again().is_ok() && self.look_for_room(bytes).is_ok()
+    }
+
+    fn check_invariants(&self) {
+        FileStore::check_invariants(self);
+    }
+
+    fn keeps_removals(&self) -> bool {
+        self.unmarked.is_empty() && (self.failed.is_none() || self.can_try_again)
+    }
+
+    fn try_flush(&mut self) -> bool {
+        self.flush_if_room()
+    }
+
+    fn flush(&mut self) -> StoreResult<()> {
+        self.mark_removed()?;
+        self.writable()?;
+        self.flush_last()
+    }
+
+    fn sync(&mut self) -> StoreResult<StreamSequence> {
+        self.sync_now().map(StreamSequence::new)
+    }
+
+    fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
+        FileStore::start_sync(self)
+    }
+
+    fn end_sync(&mut self) -> StoreResult<StreamSequence> {
+        FileStore::end_sync(self).map(StreamSequence::new)
+    }
+
+    fn has_unsynced(&self) -> bool {
+        !self.closed && self.failed.is_none() && FileStore::has_unsynced(self)
+    }
+
+    fn durable_sequence(&self) -> StreamSequence {
+        StreamSequence::new(self.durable)
+    }
+
+    fn meter(&self) -> &ReadMeter {
+        &self.meter
+    }
+
+    fn is_cached(&mut self, access: &Access<'_>) -> bool {
+        ReadMeter::run(self, &mut { ALLOWANCE }, |store| store.prefetch(access)).is_some()
+    }
+
+    fn prefetch(&mut self, access: &Access<'_>) {
+        let _ = self.open_check().and_then(|()| self.load_for(access));
+    }
+
+    fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage> {
+        self.load_message(sequence.get())
+    }
+
+    fn load_next(&mut self, filter: &SubjectFilter, start: StreamSequence) -> StoreResult<Lookup> {
+        self.next_message(filter, start.get())
+    }
+
+    fn search_next(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+        allowance: &mut u64,
+    ) -> StoreResult<Search> {
+        self.search_message(filter, start.get(), allowance)
+    }
+
+    fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {
+        let (seq, _) = self.find_next(&SubjectFilter::All, start.get()).ok()??;
+        Some(seq.into())
+    }
+
+    fn load_previous(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+    ) -> StoreResult<Lookup> {
+        self.previous_message(filter, start.get())
+    }
+
+    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage> {
+        self.last_message(filter).map_err(|_| StoreError::MessageNotFound)
+    }
+
+    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Bytes> {
+        self.open_check()?;
+        let seq = sequence.get();
+        let position = self.position_of(seq).ok_or(StoreError::MessageNotFound)?;
+        Ok(self.read_message(seq, position)?.subject_bytes())
+    }
+
+    fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence {
+        StreamSequence::new(self.first_since(time))
+    }
+
+    fn filtered_state(
+        &mut self,
+        start: StreamSequence,
+        filter: &SubjectFilter,
+    ) -> StoreResult<SimpleState> {
+        self.filtered(start.get(), filter)
+    }
+
+    fn subjects_state(
+        &mut self,
+        filter: &SubjectFilter,
+    ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>> {
+        self.states_of_subjects(filter)
+    }
+
+    fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>> {
+        let matching = self.matching_subjects(&SubjectFilter::new(filter));
+        Ok(matching.into_iter().map(|(subject, info)| (subject, info.total)).collect())
+    }
+
+    fn all_last_sequences(&mut self) -> StoreResult<Vec<StreamSequence>> {
+        self.last_sequences(&[SubjectFilter::All], 0, 0)
+    }
+
+    fn multi_last_sequences(
+        &mut self,
+        filters: &[SubjectFilter],
+        max_sequence: StreamSequence,
+        max_allowed: usize,
+    ) -> StoreResult<Vec<StreamSequence>> {
+        self.last_sequences(filters, max_sequence.get(), max_allowed)
+    }
+
+    fn num_pending(
+        &mut self,
+        start: StreamSequence,
+        filter: &SubjectFilter,
+        last_per_subject: bool,
+    ) -> StoreResult<Pending> {
+        self.pending(start.get(), filter, last_per_subject)
+    }
+
+    fn state(&mut self) -> StreamState {
+        self.detailed_state()
+    }
+
+    fn fast_state(&self) -> StreamState {
+        let mut state = self.state_without_lists();
+        if let Some((lost, _)) = self.awaited() {
+            // Consumers drop everything below the first sequence, so it must not pass a lost message.
+            state.first_seq = state.first_seq.min(lost.into());
+        }
+        state
+    }
+
+    fn utilization(&self) -> StoreResult<(u64, u64)> {
+        let raw = self.blocks.iter().map(|block| block.raw_len).sum();
+        Ok((raw, self.totals.bytes))
+    }
+
+    fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool> {
+        self.remove_message(sequence.get())
+    }
+
+    fn removal_waits(&self) -> bool {
+        self.maintenance.displaced || self.maintenance.doomed_displaced
+    }
+
+    fn prepare_removal(&mut self) -> StoreResult<()> {
+        self.removable()?;
+        self.bury_displaced()
+    }
+
+    fn erase(
+        &mut self,
+        sequence: StreamSequence,
+        random: &mut dyn RandomSource,
+    ) -> StoreResult<bool> {
+        self.erase_message(sequence.get(), random)
+    }
+
+    fn purge(&mut self) -> StoreResult<u64> {
+        self.purge_to(None)
+    }
+
+    fn purge_matching(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
+        self.purge_request(request)
+    }
+
+    fn compact(&mut self, sequence: StreamSequence) -> StoreResult<u64> {
+        self.compact_to(sequence.get())
+    }
+
+    fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()> {
+        self.record_time(now);
+        self.truncate_to(sequence.get(), now)
+    }
+
+    fn set_replicated(&mut self, is_replica: bool) {
+        self.expect_repairs(is_replica);
+    }
+
+    fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
+        self.awaited().map(|(first, last)| (first.into(), last.into()))
+    }
+
+    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+        self.restore_lost(messages)
+    }
+
+    fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
+        self.give_up_lost(first.get(), last.get());
+    }
+
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        self.scrub_block(from.get())
+    }
+
+    fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()> {
+        self.remove_deleted(deleted)
+    }
+
+    fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>> {
+        self.open_check()?;
+        Ok(self.replicated_state(failed))
+    }
+
+    fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()> {
+        self.record_time(now);
+        self.open_check()?;
+        if config.name.is_empty() {
+            return Err(StoreError::NameRequired);
+        }
+        if config.storage != StorageType::File {
+            return Err(StoreError::FileStorageRequired);
+        }
+        let mut config = config;
+        if config.max_msgs_per_subject < -1 {
+            config.max_msgs_per_subject = -1;
+        }
+        if crate::store::limits::raises_any(&self.config, &config) {
+            // Recovery could not derive these removals from the new limits.
+            self.bury_displaced()?;
+        }
+        let old = std::mem::replace(&mut self.config, config);
+        if let Err(error) = self.change_meta() {
+            self.config = old;
+            return Err(error);
+        }
+        self.sources.follow(&self.config.sources);
+        self.sources_unsaved |= old.sources != self.config.sources;
+        self.adopt_timers(now)?;
+        self.enforce_stream_limits()?;
+        let per_subject = self.config.max_msgs_per_subject;
+        let lowered = per_subject > 0
+            && (old.max_msgs_per_subject <= 0 || per_subject < old.max_msgs_per_subject);
+        if lowered {
+            self.enforce_per_subject_everywhere()?;
+        }
+        self.expire(now)?;
+        self.arm_after_open(now);
+        self.tidy()
+    }
+
+    fn source_positions(&self) -> SourcePositions {
+        self.sources.clone()
+    }
+
+    fn import_source_positions(&mut self, positions: Option<ExportedPositions>) {
+        self.sources.import(positions);
+        self.sources_unsaved = !self.sources.is_empty();
+    }
+
+    fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {
+        self.sources.set(index_name, position);
+        self.dirty = true;
+    }
+
+    fn set_consumers(&mut self, count: u64) {
+        self.consumers = count;
+    }
+
+    fn reset_proposals(&mut self) {
+        self.expiry.forget_proposals();
+    }
+
+    fn next_deadline(&self) -> Option<Timestamp> {
+        if self.closed {
+            return None;
+        }
+        let timers = if self.failed.is_none() { self.expiry.deadline() } else { None };
+        [timers, self.maintenance_deadline()].into_iter().flatten().min().map(Timestamp::from_nanos)
+    }
+
+    fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
+        self.record_time(now);
+        self.open_check()?;
+        if self.failed.is_none() {
+            self.run_timers(now)?;
+        }
+        self.run_maintenance(now)
+    }
+
+    fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift_nanos([&mut self.now]);
+        self.expiry.clock_stepped(step);
+        self.maintenance.clock_stepped(step);
+        self.windows.clock_stepped(step);
+        for block in &mut self.blocks {
+            step.shift_nanos([&mut block.used_at].into_iter().chain(&mut block.evicted_at));
+        }
+    }
+
+    fn poll_effect(&mut self) -> Option<StoreEffect> {
+        self.effects.pop_front()
+    }
+
+    fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
+        self.freeze_messages(place)
+    }
+
+    fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot> {
+        self.take_snapshot(&request)
+    }
+
+    fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
+        let Some(job) = self.start_stop(now)? else { return Ok(()) };
+        job.run().map_err(|failure| disk_error("sync", &failure.path, &failure.error()))
+    }
+
+    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+        self.record_time(now);
+        self.open_check()?;
+        let is_current = self.index_on_disk && !self.dirty && !FileStore::has_unsynced(self);
+        if self.failed.is_some() || is_current {
+            self.close();
+            return Ok(None);
+        }
+        let job = self.start_index();
+        self.close();
+        job.map(|job| Some(Arc::new(job)))
+    }
+
+    fn delete(&mut self) -> StoreResult<()> {
+        let was_closed = self.closed;
+        let removed = self.start_delete()?.map_or(Ok(()), |job| job.run());
+        let dir = &self.paths.dir;
+        removed.map_err(|failure| disk_error("remove", dir, &failure.error()))?;
+        if was_closed { Err(StoreError::Closed) } else { Ok(()) }
+    }
+
+    fn start_delete(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
+        self.close();
+        let dir = &self.paths.dir;
+        let removal = hide_dir(&self.disk, dir, dir.file_name().unwrap_or_default());
+        Ok(Some(Arc::new(removal.map_err(|error| disk_error("remove", dir, &error))?)))
+    }
+}
+
+impl FileStore {
+    fn close(&mut self) {
+        if self.closed {
+            return;
+        }
+        self.closed = true;
+        if let Some(under_way) = self.under_way.take() {
+            // The job must not touch the files of a new stream with the same path.
+            under_way.job.abandon();
+        }
+        if self.totals.bytes > 0 {
+            let bytes = i64::try_from(self.totals.bytes).unwrap_or(i64::MAX);
+            self.effects.push_back(StoreEffect::Usage { bytes: -bytes });
+        }
+        for block in &mut self.blocks {
+            block.file = None;
+            block.loaded = None;
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Failing and full disks.
+
+use super::*;
+use crate::disk::Fault;
+use crate::store::error::StoreError;
+
+#[test]
+fn failed_write_is_remembered_and_reading_goes_on() {
+    let mut rig = Rig::new();
+    rig.put_many("foo", 5);
+    rig.store().sync().unwrap();
+    rig.put("foo", "unwritten");
+    rig.disk.set_fault(rig.disk.calls(), Fault::Fail);
+    let error = rig.store().sync().unwrap_err();
+    assert!(matches!(error, StoreError::Io(_)));
+    assert_eq!(rig.try_put("foo", "", "x"), Err(error.clone()));
+    assert_eq!(rig.store().remove(seq(1)), Err(error.clone()));
+    assert_eq!(rig.store().purge(), Err(error.clone()));
+    assert_eq!(rig.store().sync(), Err(error));
+    assert_eq!(rig.store().load(seq(3)).unwrap().payload(), b"payload");
+    let warned = rig.effects().into_iter().any(
+        |e| matches!(e, StoreEffect::Warn { text } if text.starts_with("Critical write error")),
+    );
+    assert!(warned);
+    rig.close_roughly();
+    rig.disk.power_loss();
+    rig.open();
+    assert!(rig.shape().0 >= 5);
+    assert_eq!(rig.store().durable_sequence().get(), rig.shape().2);
+}
+
+#[test]
+fn failed_sync_is_never_forgotten() {
+    // After a failed fsync the system may drop the pages and let the next one succeed; taking
+    // that for durability is how acknowledged data gets lost.
+    let mut rig = Rig::new();
+    rig.put("foo", "x");
+    rig.disk.set_fault(rig.disk.calls() + 1, Fault::Fail);
+    assert!(rig.store().sync().is_err());
+    assert!(rig.store().sync().is_err());
+    assert_eq!(rig.store().durable_sequence(), seq(0));
+}
+
+#[test]
+fn full_disk_is_told_as_such_and_costs_nothing_durable() {
+    let mut rig = Rig::small(500, |_| {});
+    rig.put_many("foo", 20);
+    rig.store().sync().unwrap();
+    rig.disk.set_capacity(Some(2000));
+    let mut failed = None;
+    for _ in 0..100 {
+        if let Err(error) = rig.try_put("foo", "", "payload") {
+            failed = Some(error);
+            break;
+        }
+        if let Err(error) = rig.store().sync() {
+            failed = Some(error);
+            break;
+        }
+    }
+    let Some(StoreError::NoSpace(text)) = failed else { panic!("{failed:?}") };
+    assert!(text.contains("no space left"), "{text}");
+    let durable = rig.store().durable_sequence().get();
+    rig.close_roughly();
+    rig.open();
+    assert!(rig.shape().2 >= durable);
+    assert!(rig.sequences().len() as u64 >= durable);
+    rig.close_roughly();
+    rig.disk.set_capacity(None);
+    rig.open();
+    let last = rig.shape().2;
+    assert_eq!(rig.put("foo", "x"), last + 1);
+}
+
+#[test]
+fn what_a_full_disk_refused_is_written_when_there_is_room() {
+    let mut stops = 0;
+    for room in (0..3000).step_by(70) {
+        let mut rig = Rig::small(500, |config| config.max_msgs_per_subject = 8);
+        rig.put_many("foo", 5);
+        rig.store().sync().unwrap();
+        rig.disk.set_capacity(Some(rig.disk.used() + room));
+        for n in 0..60 {
+            let subject = ["foo", "bar"][n % 2];
+            if rig.try_put(subject, "", "payload").is_err() || rig.store().sync().is_err() {
+                stops += 1;
+                break;
+            }
+        }
+        let full = rig.store().try_again();
+        assert!(full.is_ok() || matches!(full, Err(StoreError::NoSpace(_))), "{full:?}");
+        rig.disk.set_capacity(None);
+        assert_eq!(rig.store().try_again(), Ok(()), "{room}");
+        let last = rig.shape().2;
+        assert_eq!(rig.put("foo", "x"), last + 1);
+        assert_eq!(rig.store().sync(), Ok(seq(last + 1)));
+        let held = rig.sequences();
+        rig.close_roughly();
+        rig.disk.power_loss();
+        rig.open();
+        assert_eq!(rig.sequences(), held, "{room}");
+    }
+    assert!(stops > 10, "{stops}");
+}
+
+#[test]
+fn read_errors_are_passed_on_and_not_remembered() {
+    let mut rig = Rig::new();
+    rig.put_many("foo", 3);
+    rig.reopen();
+    let moved = Rig::dir().join("away");
+    rig.disk.rename(&rig.file("1.blk"), &moved).unwrap();
+    rig.disk.create_dir_all(&rig.file("1.blk")).unwrap();
+    assert!(matches!(rig.store().load(seq(1)), Err(StoreError::Io(_))));
+    rig.disk.remove_dir_all(&rig.file("1.blk")).unwrap();
+    rig.disk.rename(&moved, &rig.file("1.blk")).unwrap();
+    assert!(rig.store().load(seq(1)).is_ok());
+    assert_eq!(rig.put("foo", "x"), 4);
+}
+
+#[test]
+fn every_single_failing_call_leaves_a_store_that_opens() {
+    let mut call = 0;
+    loop {
+        let mut rig = Rig::small(300, |config| config.max_msgs = 12);
+        rig.put_many("foo", 4);
+        rig.store().sync().unwrap();
+        rig.disk.set_fault(rig.disk.calls() + call, Fault::Fail);
+        let mut durable = 4;
+        for n in 0..30u64 {
+            if rig.try_put("foo", "", "payload").is_err() {
+                break;
+            }
+            if n % 7 == 0 {
+                let _ = rig.store().remove(seq(n));
+            }
+            match rig.store().sync() {
+                Ok(last) => durable = last.get(),
+                Err(_) => break,
+            }
+        }
+        let reached = rig.store().failed.is_some();
+        rig.close_roughly();
+        rig.disk.power_loss();
+        rig.open();
+        assert!(rig.shape().2 >= durable, "call {call}");
+        assert_eq!(rig.state().lost.and_then(|lost| lost.messages), None, "call {call}");
+        let last = rig.shape().2;
+        assert_eq!(rig.put("foo", "x"), last + 1);
+        if !reached {
+            break;
+        }
+        call += 1;
+    }
+    assert!(call > 20, "{call}");
+}
+
+#[test]
+fn truncating_a_damaged_block_keeps_what_is_behind_the_damage() {
+    let mut rig = Rig::new();
+    rig.put_many("foo", 6);
+    rig.store().sync().unwrap();
+    rig.unload();
+    let path = rig.file("1.blk");
+    let record = rig.disk.metadata(&path).unwrap().len as usize / 6;
+    assert!(rig.disk.flip_bit(&path, record + 1, 0));
+    let now = rig.time();
+    rig.store().truncate(seq(5), now).unwrap();
+    assert_eq!(rig.sequences(), [1, 3, 4, 5]);
+    rig.lose_index();
+    assert_eq!(rig.sequences(), [1, 3, 4, 5]);
+}
+
+#[test]
+fn compacting_a_damaged_block_keeps_what_is_behind_the_damage() {
+    let mut rig = Rig::small(400, |_| {});
+    rig.put_many("foo", 20);
+    rig.store().sync().unwrap();
+    rig.unload();
+    let path = rig.file("1.blk");
+    let (first, last) = rig.spans()[0];
+    assert!(first == 1 && last >= 6, "{last}");
+    assert!(rig.disk.flip_bit(&path, 1, 0));
+    for number in 2..last {
+        assert!(rig.remove(number));
+    }
+    rig.tick_after(130.0);
+    rig.tick_after(130.0);
+    let expected: Vec<u64> = (last..=20).collect();
+    assert_eq!(rig.sequences(), expected);
+    rig.lose_index();
+    assert_eq!(rig.sequences(), expected);
+}
+
+#[test]
+fn message_that_is_refused_by_the_disk_is_in_no_account() {
+    Rig::each(
+        30,
+        |_| {},
+        |rig| {
+            rig.put("foo", "A");
+            rig.put("bar", "B");
+            let (state, subjects) = (rig.state(), rig.store().subjects_totals(b">"));
+            rig.disk.set_fault(rig.disk.calls(), Fault::Fail);
+            assert!(rig.try_put("baz", "", "C").is_err());
+            assert_eq!(rig.state(), state);
+            assert_eq!(rig.store().subjects_totals(b">"), subjects);
+        },
+    );
+}
+
+#[test]
+fn directory_without_permission_is_told_as_such() {
+    let mut rig = Rig::small(1024, |_| {});
+    rig.put("ev.1", "first");
+    rig.store().sync().unwrap();
+    rig.disk.set_read_only(true);
+    let refused = (0..10).find_map(|_| rig.try_put("ev.1", "", &"Z".repeat(500)).err());
+    assert!(matches!(refused, Some(StoreError::PermissionDenied(_))), "{refused:?}");
+    assert_eq!(rig.store().load(seq(1)).unwrap().payload(), b"first");
+}
+
+#[test]
+fn index_that_may_not_be_written_is_told_and_the_blocks_tell_as_much() {
+    let mut rig = Rig::new();
+    rig.put_many("ev.1", 10);
+    rig.store().sync().unwrap();
+    rig.disk.set_read_only(true);
+    let now = rig.time();
+    assert!(matches!(rig.store().stop(now), Err(StoreError::PermissionDenied(_))));
+    rig.disk.set_read_only(false);
+    rig.open();
+    assert_eq!(rig.shape(), (10, 1, 10));
+}

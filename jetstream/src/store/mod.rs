@@ -1,0 +1,622 @@
+//! The interface of a message store, for files and for memory alike.
+//!
+//! A store is an
+//! engine: it has no clock, no thread and no callback. Its driver
+//! 1. calls an operation, passing the time where the operation depends on it;
+//! 2. drains [`Store::poll_effect`] after *every* call that can change the store, so that the
+//!    effects it queues stay as few as one call can cause;
+//! 3. calls [`Store::tick`] once [`Store::next_deadline`] has passed, then does 2 again;
+//! 4. acknowledges what it appended only after [`Store::sync`] has returned a sequence at or
+//!    above it (unless the stream's configuration asks for less).
+//!
+//! Loads take `&mut self` because stores keep caches and update lazy totals.
+
+#[cfg(test)]
+pub(crate) mod conformance;
+pub mod deletes;
+pub mod error;
+pub mod file;
+pub mod filter;
+pub(crate) mod lease;
+pub mod limits;
+pub mod markers;
+pub mod memory;
+pub mod message;
+pub mod read_budget;
+pub mod seqset;
+pub mod source_positions;
+pub mod timewheel;
+pub mod ttl;
+
+use crate::backup::Frozen;
+use crate::config::{StorageType, StreamConfig};
+use crate::disk::DiskJob;
+use crate::store::deletes::DeleteBlock;
+use crate::store::error::StoreResult;
+use crate::store::filter::SubjectFilter;
+use crate::store::message::StoredMessage;
+use crate::store::read_budget::ReadMeter;
+use crate::store::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
+use crate::types::{MessageTtl, SimpleState, StreamSequence, StreamState};
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
+use bytes::Bytes;
+use std::borrow::Cow;
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+
+/// A message to be stored.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NewMessage<'a> {
+    /// The subject; records of RAFT logs have none.
+    pub subject: &'a [u8],
+    /// The header block with its `NATS/1.0` line, empty for none.
+    pub header: &'a [u8],
+    /// The payload.
+    pub payload: &'a [u8],
+    /// What the header says of its time to live; inert unless the stream allows it.
+    pub ttl: MessageTtl,
+}
+
+/// Where a message was stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Stored {
+    /// Its sequence.
+    pub sequence: StreamSequence,
+    /// Its time.
+    pub timestamp: Timestamp,
+    /// The bytes the store accounts for it.
+    pub bytes: u64,
+}
+
+/// A lost message as another replica has it.
+#[derive(Clone, Copy, Debug)]
+pub struct Restored<'a> {
+    /// Its sequence.
+    pub sequence: StreamSequence,
+    /// Its time.
+    pub timestamp: Timestamp,
+    /// Its content.
+    pub message: NewMessage<'a>,
+}
+
+/// A part of a store that was read and checked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Scrubbed {
+    /// Where the next part begins.
+    pub next: StreamSequence,
+    /// Bytes that were read.
+    pub bytes: u64,
+}
+
+/// Whether a store refuses a message when a stream that discards new messages is full.
+///
+/// Followers must accept what their leader accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiscardNewCheck {
+    /// Refuse it: a leader, or a stream without replicas.
+    Enforce,
+    /// Accept it.
+    Skip,
+}
+
+/// What a search for the next or previous message found.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Lookup {
+    /// The message.
+    Found(StoredMessage),
+    /// Nothing up to here: the last sequence when searching forward, the first when searching
+    /// backward. Clients are told [`crate::store::error::StoreError::Eof`].
+    Exhausted(StreamSequence),
+}
+
+/// An operation that is about to read from a store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Access<'a> {
+    /// Loading the first message at or after this sequence.
+    Read(StreamSequence),
+    /// Removing this message.
+    Remove(StreamSequence),
+    /// Storing a message, which may displace others.
+    Publish {
+        /// The subject that is stored.
+        subject: Cow<'a, [u8]>,
+        /// The size of its record.
+        bytes: u64,
+        /// A subject whose last message is loaded first.
+        last_of: Option<Cow<'a, [u8]>>,
+    },
+}
+
+impl Access<'_> {
+    /// A copy for another thread.
+    pub fn into_owned(self) -> Access<'static> {
+        let own = |subject: Cow<'_, [u8]>| Cow::Owned(subject.into_owned());
+        match self {
+            Access::Read(sequence) => Access::Read(sequence),
+            Access::Remove(sequence) => Access::Remove(sequence),
+            Access::Publish { subject, bytes, last_of } => {
+                Access::Publish { subject: own(subject), bytes, last_of: last_of.map(own) }
+            }
+        }
+    }
+}
+
+/// The result of a search that may stop early.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Search {
+    /// The search is complete.
+    Ended(Lookup),
+    /// The allowance is used up. No message before this sequence matches.
+    Paused(StreamSequence),
+}
+
+impl Lookup {
+    /// The message found, if any.
+    pub fn found(self) -> Option<StoredMessage> {
+        match self {
+            Lookup::Found(message) => Some(message),
+            Lookup::Exhausted(_) => None,
+        }
+    }
+
+    /// How far the search got: the message's sequence, or where it gave up.
+    pub fn sequence(&self) -> StreamSequence {
+        match self {
+            Lookup::Found(message) => message.sequence(),
+            Lookup::Exhausted(sequence) => *sequence,
+        }
+    }
+}
+
+/// A count of messages to be delivered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Pending {
+    /// How many.
+    pub total: u64,
+    /// The last sequence that was counted; later messages are not included.
+    pub valid_through: StreamSequence,
+}
+
+/// Which messages a purge removes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PurgeRequest {
+    /// Of these subjects.
+    pub filter: SubjectFilter,
+    /// Below this sequence; 0 for any.
+    pub below: StreamSequence,
+    /// How many of the matching messages to leave.
+    pub keep: u64,
+}
+
+/// Something the store asks its driver to do or to account for.
+///
+/// Effects are queued in the order in which they came about.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum StoreEffect {
+    /// One message was added.
+    Added {
+        /// Its sequence.
+        sequence: StreamSequence,
+        /// Bytes accounted for it.
+        bytes: u64,
+    },
+    /// One message went away.
+    Removed {
+        /// Its sequence.
+        sequence: StreamSequence,
+        /// Its subject, or the filter of a purge that removed just this message from files.
+        subject: Bytes,
+        /// Bytes accounted for it.
+        bytes: u64,
+    },
+    /// Many messages were removed at once: consumers must recount.
+    RemovedMany {
+        /// How many.
+        messages: u64,
+        /// Bytes accounted for them.
+        bytes: u64,
+    },
+    /// The bytes held changed without a message coming or going: negative when the store stops,
+    /// positive when a recovered store is taken into the account's usage.
+    Usage {
+        /// Signed change in bytes.
+        bytes: i64,
+    },
+    /// A message expired, but the stream decides: without replicas it calls [`Store::remove`],
+    /// with replicas its leader proposes the removal.
+    ProposeRemoval {
+        /// Its sequence.
+        sequence: StreamSequence,
+    },
+    /// The stream is to publish this message to itself, through its usual path: a delete marker or a scheduled message.
+    Publish {
+        /// The subject; of a scheduled message its target.
+        subject: Bytes,
+        /// The header block.
+        header: Bytes,
+        /// The payload.
+        payload: Bytes,
+    },
+    /// A warning for the log.
+    Warn {
+        /// The text, without a prefix.
+        text: String,
+    },
+}
+
+/// What a snapshot includes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SnapshotRequest {
+    /// Whether every message is checked first.
+    pub check_messages: bool,
+    /// The consumers to include.
+    pub consumers: Vec<ConsumerSnapshot>,
+    /// When the snapshot is taken; the archive's entries carry it.
+    pub now: Timestamp,
+}
+
+/// A consumer's files in a snapshot, in the clear.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConsumerSnapshot {
+    /// The name of its directory.
+    pub name: String,
+    /// The contents of `meta.inf`.
+    pub meta: Bytes,
+    /// The encoded state, or the text of the error that kept it from being encoded.
+    pub state: Result<Bytes, String>,
+}
+
+/// A snapshot being read out.
+pub struct Snapshot {
+    /// The state of the stream when it was taken.
+    pub state: StreamState,
+    /// The archive. Reading it does not hinder the store.
+    pub archive: Box<dyn Read + Send>,
+}
+
+/// A source of random bytes, supplied by the driver.
+pub trait RandomSource {
+    /// Fills `buffer` with bytes that cannot be guessed.
+    fn fill(&mut self, buffer: &mut [u8]);
+}
+
+/// The most deleted sequences that [`Store::state`] lists; the count is still exact. A backup or a mirror's origin
+/// can create a gap of any length at no cost, so the list needs a bound.
+pub const MAX_DELETED_LISTED: usize = 1 << 20;
+
+/// A store of the messages of one stream.
+pub trait Store: Send {
+    /// The configuration in force.
+    fn config(&self) -> &StreamConfig;
+
+    /// Where messages are held.
+    fn storage_type(&self) -> StorageType;
+
+    /// Appends a message with the next sequence and the time `now`, enforcing the limits of a
+    /// stream that discards new messages.
+    fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored>;
+
+    /// Appends a message whose sequence and time were decided elsewhere. The sequence must be the
+    /// next one, or 0 to have it chosen, else [`StoreError::SequenceMismatch`].
+    ///
+    /// [`StoreError::SequenceMismatch`]: crate::error::StoreError::SequenceMismatch
+    fn store_raw_message(
+        &mut self,
+        message: NewMessage<'_>,
+        sequence: StreamSequence,
+        timestamp: Timestamp,
+        check: DiscardNewCheck,
+        now: Timestamp,
+    ) -> StoreResult<Stored>;
+
+    /// Uses up the next sequence without a message; `sequence` as in
+    /// [`Store::store_raw_message`].
+    fn skip(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<StreamSequence>;
+
+    /// Like [`Store::skip`], for a message nobody is interested in: it also dates the last
+    /// sequence.
+    fn skip_no_interest(
+        &mut self,
+        sequence: StreamSequence,
+        now: Timestamp,
+    ) -> StoreResult<StreamSequence>;
+
+    /// Uses up `count` sequences, from `sequence` as in [`Store::skip`].
+    fn skip_many(
+        &mut self,
+        sequence: StreamSequence,
+        count: u64,
+        now: Timestamp,
+    ) -> StoreResult<()>;
+
+    /// Retries a write that failed with a transient error, usually a full disk.
+    ///
+    /// # Errors
+    /// Why nothing can be stored: there is still no room, or something else is wrong.
+    fn try_again(&mut self) -> StoreResult<()> {
+        Ok(())
+    }
+
+    /// Panics when an invariant of the store does not hold. It may visit every message.
+    fn check_invariants(&self) {}
+
+    /// Whether removals are still persisted while the store cannot accept messages.
+    fn keeps_removals(&self) -> bool {
+        true
+    }
+
+    /// Whether a message of so many bytes would find room on the disk.
+    fn has_room(&mut self, bytes: u64) -> bool {
+        let _ = bytes;
+        true
+    }
+
+    /// Flushes, unless the disk is too full: then a flush or a sync reads blocks and waits for the disk to make room.
+    /// Returns whether they are spared that. They also report an error that this has met.
+    fn try_flush(&mut self) -> bool {
+        true
+    }
+
+    /// Hands everything appended to the operating system.
+    fn flush(&mut self) -> StoreResult<()>;
+
+    /// Makes everything appended so far survive a power loss; returns the last sequence that
+    /// does. A memory store has nothing to do and returns its last sequence.
+    fn sync(&mut self) -> StoreResult<StreamSequence>;
+
+    /// The asynchronous form of [`Store::sync`]. If it returns a job, run that on any thread, then call
+    /// [`Store::end_sync`]; otherwise everything appended is already durable. During a sync, returns the same job
+    /// again.
+    fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
+        self.sync().map(|_| None)
+    }
+
+    /// Completes a sync, running its job if necessary, and returns the last durable sequence. To make removals
+    /// durable, call [`Store::sync`] instead.
+    fn end_sync(&mut self) -> StoreResult<StreamSequence> {
+        Ok(self.durable_sequence())
+    }
+
+    /// Whether there are possibly unsynced changes that the current sync does not cover.
+    fn has_unsynced(&self) -> bool {
+        false
+    }
+
+    /// The last sequence known to survive a power loss.
+    fn durable_sequence(&self) -> StreamSequence;
+
+    /// Counts the cost of a quick read; see [`crate::store::read_budget::quickly`].
+    fn meter(&self) -> &ReadMeter;
+
+    /// Whether this stands in for a store that a task has, so that reads wait for the task.
+    fn is_leased(&self) -> bool {
+        false
+    }
+
+    /// Whether `access` can do without loading or indexing a whole block.
+    fn is_cached(&mut self, access: &Access<'_>) -> bool {
+        let _ = access;
+        true
+    }
+
+    /// Loads the blocks that `access` needs. An error is left for the access itself to meet.
+    fn prefetch(&mut self, access: &Access<'_>) {
+        let _ = access;
+    }
+
+    /// The message at `sequence`.
+    fn load(&mut self, sequence: StreamSequence) -> StoreResult<StoredMessage>;
+
+    /// The first matching message at or after `start`.
+    fn load_next(&mut self, filter: &SubjectFilter, start: StreamSequence) -> StoreResult<Lookup>;
+
+    /// Like [`Store::load_next`], but subtracts the bytes that it searches from `allowance`, and pauses when none is
+    /// left. A search with any allowance makes progress.
+    fn search_next(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+        allowance: &mut u64,
+    ) -> StoreResult<Search> {
+        let _ = allowance;
+        self.load_next(filter, start).map(Search::Ended)
+    }
+
+    /// The sequence of the first message at or after `start`. A file store reads nothing for it.
+    fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {
+        Some(self.load_next(&SubjectFilter::All, start).ok()?.found()?.sequence())
+    }
+
+    /// The last matching message at or before `start`.
+    fn load_previous(
+        &mut self,
+        filter: &SubjectFilter,
+        start: StreamSequence,
+    ) -> StoreResult<Lookup>;
+
+    /// The last message that matches; every failure is reported as
+    /// [`StoreError::MessageNotFound`](crate::store::error::StoreError::MessageNotFound).
+    fn load_last(&mut self, filter: &SubjectFilter) -> StoreResult<StoredMessage>;
+
+    /// The subject of the message at `sequence`.
+    fn subject_for_sequence(&mut self, sequence: StreamSequence) -> StoreResult<Bytes>;
+
+    /// The first sequence whose message was stored at or after `time`; one past the last when
+    /// there is none.
+    fn sequence_from_time(&mut self, time: Timestamp) -> StreamSequence;
+
+    /// The count and the first and last sequence of the matching messages at or after `start`.
+    fn filtered_state(
+        &mut self,
+        start: StreamSequence,
+        filter: &SubjectFilter,
+    ) -> StoreResult<SimpleState>;
+
+    /// The state of every matching subject, in the order of their bytes.
+    fn subjects_state(
+        &mut self,
+        filter: &SubjectFilter,
+    ) -> StoreResult<Vec<(Box<[u8]>, SimpleState)>>;
+
+    /// The number of messages of every matching subject, in the order of their bytes. The filter
+    /// is a text because an empty one means everything in files and nothing in memory.
+    fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>>;
+
+    /// The last sequence of every subject, ascending.
+    fn all_last_sequences(&mut self) -> StoreResult<Vec<StreamSequence>>;
+
+    /// The last sequences, at or below `max_sequence` (0 for any), of all subjects that match any
+    /// of `filters`, ascending and each once. More than `max_allowed` (if not 0) is
+    /// [`StoreError::TooManyResults`](crate::store::error::StoreError::TooManyResults).
+    fn multi_last_sequences(
+        &mut self,
+        filters: &[SubjectFilter],
+        max_sequence: StreamSequence,
+        max_allowed: usize,
+    ) -> StoreResult<Vec<StreamSequence>>;
+
+    /// How many messages match at or after `start`; with `last_per_subject`, how many matching
+    /// subjects have their last message there.
+    fn num_pending(
+        &mut self,
+        start: StreamSequence,
+        filter: &SubjectFilter,
+        last_per_subject: bool,
+    ) -> StoreResult<Pending>;
+
+    /// The state with what was lost and deleted: the first [`MAX_DELETED_LISTED`] sequences.
+    fn state(&mut self) -> StreamState;
+
+    /// The state without lists; cheap.
+    fn fast_state(&self) -> StreamState;
+
+    /// Bytes taken including what is deleted but not yet reclaimed, and bytes accounted for.
+    fn utilization(&self) -> StoreResult<(u64, u64)>;
+
+    /// Removes a message for good; false when it was gone already.
+    fn remove(&mut self, sequence: StreamSequence) -> StoreResult<bool>;
+
+    /// Whether the next removal must first wait for the disk, as [`Store::prepare_removal`] does.
+    fn removal_waits(&self) -> bool {
+        false
+    }
+
+    /// Does the disk work that must precede a removal, so that another thread can wait for it. It lasts until a limit
+    /// displaces the next message.
+    fn prepare_removal(&mut self) -> StoreResult<()> {
+        Ok(())
+    }
+
+    /// Like [`Store::remove`], and overwrites its bytes.
+    fn erase(
+        &mut self,
+        sequence: StreamSequence,
+        random: &mut dyn RandomSource,
+    ) -> StoreResult<bool>;
+
+    /// Removes everything; returns how many messages. The last sequence stays.
+    fn purge(&mut self) -> StoreResult<u64>;
+
+    /// Removes what `request` names; returns how many messages.
+    fn purge_matching(&mut self, request: &PurgeRequest) -> StoreResult<u64>;
+
+    /// Removes everything below `sequence`; returns how many messages.
+    fn compact(&mut self, sequence: StreamSequence) -> StoreResult<u64>;
+
+    /// Removes everything above `sequence`, which becomes the last; 0 resets the store.
+    fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
+
+    /// Tells the store whether peers can send lost messages again. If so, it remembers them over restarts, and a
+    /// search that would pass one fails with [`StoreError::CorruptMessage`](crate::store::error::StoreError::CorruptMessage).
+    fn set_replicated(&mut self, is_replica: bool) {
+        let _ = is_replica;
+    }
+
+    /// The first and the last lost message of a replica. A store in memory loses none.
+    fn lost(&self) -> Option<(StreamSequence, StreamSequence)> {
+        None
+    }
+
+    /// Puts back those of `messages` that are lost, durably; returns how many.
+    fn restore(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+        let _ = messages;
+        Ok(0)
+    }
+
+    /// Counts the lost messages from `first` to `last` as deleted.
+    fn forget_lost(&mut self, first: StreamSequence, last: StreamSequence) {
+        let _ = (first, last);
+    }
+
+    /// Reads a part of the store from the disk, at `from` or behind it, and checks it: damaged messages become
+    /// lost ones. `None` at the end.
+    fn scrub(&mut self, from: StreamSequence) -> StoreResult<Option<Scrubbed>> {
+        let _ = from;
+        Ok(None)
+    }
+
+    /// Removes the sequences that another replica has deleted.
+    fn sync_deleted(&mut self, deleted: &[DeleteBlock]) -> StoreResult<()>;
+
+    /// The binary stream state for replication; `failed` is the stream's count of refused
+    /// proposals.
+    fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>>;
+
+    /// Takes over a changed configuration and enforces it.
+    fn update_config(&mut self, config: StreamConfig, now: Timestamp) -> StoreResult<()>;
+
+    /// The stream's position in each of its sources.
+    fn source_positions(&self) -> SourcePositions;
+
+    /// See [`SourcePositions::import`]. The next sync makes them durable.
+    fn import_source_positions(&mut self, positions: Option<ExportedPositions>);
+
+    /// Records a source position that was recovered from the stream's messages.
+    fn set_source_position(&mut self, index_name: &str, position: SourcePosition);
+
+    /// Tells the store how many consumers the stream has, for its state.
+    fn set_consumers(&mut self, count: u64);
+
+    /// Forgets which removals, markers and scheduled messages were already proposed: this server
+    /// became leader or stopped being it.
+    fn reset_proposals(&mut self);
+
+    /// When [`Store::tick`] has work, if ever.
+    fn next_deadline(&self) -> Option<Timestamp>;
+
+    /// Runs the work that is due: expiry, schedules, and maintenance of files.
+    fn tick(&mut self, now: Timestamp) -> StoreResult<()>;
+
+    /// Shifts deadlines after a step of the wall clock. Message timestamps stay.
+    fn clock_stepped(&mut self, step: ClockStep);
+
+    /// The oldest effect not yet taken.
+    fn poll_effect(&mut self) -> Option<StoreEffect>;
+
+    /// A point-in-time view of the messages, readable while the store keeps changing. A file store preserves the
+    /// data that the view needs in the directory `place`, which the caller must remove.
+    fn freeze(&mut self, place: &Path) -> StoreResult<Frozen>;
+
+    /// An archive of the stream in the form of servers before 2.15.
+    fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot>;
+
+    /// Closes the store, writing what it holds back. Every call after it fails with
+    /// [`StoreError::Closed`](crate::store::error::StoreError::Closed).
+    fn stop(&mut self, now: Timestamp) -> StoreResult<()>;
+
+    /// The asynchronous form of [`Store::stop`]. Returns a job for any remaining disk work.
+    fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+        self.stop(now).map(|()| None)
+    }
+
+    /// Closes the store and removes all it holds.
+    fn delete(&mut self) -> StoreResult<()>;
+
+    /// The asynchronous form of [`Store::delete`]. Returns a job for any remaining disk work.
+    fn start_delete(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
+        self.delete().map(|()| None)
+    }
+}

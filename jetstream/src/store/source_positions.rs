@@ -1,0 +1,331 @@
+//! A stream's position in each of its sources.
+//!
+//! A store remembers the last message of every configured source that it took in, so that sourcing goes
+//! on where it was after all of its messages were removed. The file `sources.db` keeps that over
+//! restarts:
+//! ```text
+//! u8 1 | u64 LE number of entries | u64 LE stamp | entries
+//! entry: uvarint len, index name | uvarint sequence | uvarint len, identity
+//! ```
+//! The stamp is the first stream sequence that the entries do not cover.
+//!
+//! Sequence 0 says that nothing of a source was stored yet, so it starts where it is configured to.
+//! A Go server writes no such entries, and passes no positions to replicas or backups. The position
+//! of a source that it leaves out is *lost*: its messages may have been stored and removed.
+
+use crate::config::{StreamConfig, StreamSource};
+use crate::headers;
+use crate::stream::sourcing::names::index_name;
+use crate::util::varint::{put_uvarint, take_uvarint};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const VERSION: u8 = 1;
+/// From this many positions on, no source is added that is not configured. Twice a stream's limit.
+const MAX_POSITIONS: usize = 2_000;
+
+/// The last message of a source that was stored.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SourcePosition {
+    /// Its sequence in the origin.
+    pub sequence: u64,
+    /// The origin's identity, a hash of its creation time. Empty if unknown.
+    pub identity: String,
+}
+
+/// Positions by index name, as catch-ups and backups carry them; `None` for one that is lost.
+pub type ExportedPositions = BTreeMap<String, Option<SourcePosition>>;
+
+/// The positions of a stream's sources, by index name
+/// ([`index_name`](crate::stream::sourcing::names::index_name)).
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SourcePositions {
+    /// All configured sources. `None` if the position is lost.
+    sources: BTreeMap<Vec<u8>, Option<SourcePosition>>,
+    /// A scratch buffer for the index name, reused for each sourced message.
+    wanted: Vec<u8>,
+}
+
+impl SourcePositions {
+    /// The sources of a configuration, without positions yet.
+    pub fn of(config: &StreamConfig) -> SourcePositions {
+        let mut positions = SourcePositions::default();
+        positions.follow(&config.sources);
+        positions
+    }
+
+    /// Forgets sources that are not configured, and adds those that are new.
+    pub fn follow(&mut self, sources: &[StreamSource]) {
+        let mut before = std::mem::take(&mut self.sources);
+        let names = sources.iter().map(|source| index_name(source).into_bytes());
+        self.sources = names
+            .map(|name| {
+                let position = before.remove(&name).unwrap_or(Some(SourcePosition::default()));
+                (name, position)
+            })
+            .collect();
+    }
+
+    /// Whether there is no source.
+    pub fn is_empty(&self) -> bool {
+        self.sources.is_empty()
+    }
+
+    /// Records a message that was stored, if it is from a source. The last one counts, not the
+    /// one with the highest sequence: an origin may start anew.
+    #[inline]
+    pub fn record(&mut self, header: &[u8]) {
+        if !self.sources.is_empty() && !header.is_empty() {
+            self.record_source(header);
+        }
+    }
+
+    fn record_source(&mut self, header: &[u8]) {
+        let Some(value) = headers::value(header, headers::STREAM_SOURCE) else { return };
+        let mut fields = value.split(|byte| *byte == b' ');
+        let (Some(origin), Some(sequence), Some(filters), Some(destinations)) =
+            (fields.next(), fields.next(), fields.next(), fields.next())
+        else {
+            // Older forms do not tell which source it is.
+            return;
+        };
+        self.wanted.clear();
+        for (number, part) in [origin, filters, destinations].into_iter().enumerate() {
+            if number > 0 {
+                self.wanted.push(b' ');
+            }
+            self.wanted.extend_from_slice(part);
+        }
+        let sequence = std::str::from_utf8(sequence).ok().and_then(|digits| digits.parse().ok());
+        let identity = fields.nth(1).unwrap_or_default();
+        if let (Some(position), Some(sequence)) = (self.sources.get_mut(&self.wanted), sequence) {
+            let position = position.get_or_insert_default();
+            position.sequence = sequence;
+            if position.identity.as_bytes() != identity {
+                position.identity = String::from_utf8_lossy(identity).into_owned();
+            }
+        } else if let Some(sequence) = sequence {
+            let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+            let (name, identity) = (text(&self.wanted), text(identity));
+            self.set(&name, SourcePosition { sequence, identity });
+        }
+    }
+
+    /// Sets the position of a source that was found out in another way. A leader's snapshot or log may name a
+    /// source before the configuration does; the next [`SourcePositions::follow`] keeps or forgets it.
+    pub fn set(&mut self, index_name: &str, position: SourcePosition) {
+        if self.sources.len() < MAX_POSITIONS || self.sources.contains_key(index_name.as_bytes()) {
+            self.sources.insert(index_name.as_bytes().to_vec(), Some(position));
+        }
+    }
+
+    /// The position of a source, if anything of it was stored.
+    pub fn get(&self, index_name: &str) -> Option<&SourcePosition> {
+        self.sources.get(index_name.as_bytes())?.as_ref().filter(|position| position.sequence > 0)
+    }
+
+    /// Whether the position of a source is lost.
+    pub fn is_lost(&self, index_name: &str) -> bool {
+        self.sources.get(index_name.as_bytes()).is_some_and(Option::is_none)
+    }
+
+    /// All positions, for another store of the same stream.
+    pub fn export(&self) -> ExportedPositions {
+        let text = |name| String::from_utf8_lossy(name).into_owned();
+        self.sources.iter().map(|(name, position)| (text(name), position.clone())).collect()
+    }
+
+    /// Takes over the positions of the store from which this one has got its messages. Without
+    /// them, the positions that those messages have not shown are lost.
+    pub fn import(&mut self, exported: Option<ExportedPositions>) {
+        match exported {
+            Some(all) => self.sources.extend(all.into_iter().map(|(name, at)| (name.into(), at))),
+            None => self.forget(|position| position.sequence == 0),
+        }
+    }
+
+    /// Marks some positions as lost.
+    pub(crate) fn forget(&mut self, is_lost: impl Fn(&SourcePosition) -> bool) {
+        for position in self.sources.values_mut() {
+            position.take_if(|position| is_lost(position));
+        }
+    }
+
+    /// The positions that are not lost.
+    fn recorded(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
+        self.sources.iter().filter_map(|(name, at)| Some((name.as_slice(), at.as_ref()?)))
+    }
+
+    /// The sources of which anything was stored, by their index names.
+    pub(crate) fn known(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
+        self.recorded().filter(|(_, position)| position.sequence > 0)
+    }
+
+    /// The content of `sources.db`; `None` when nothing is known.
+    pub fn encode(&self, stamp: u64) -> Option<Vec<u8>> {
+        let count = self.recorded().count() as u64;
+        if count == 0 {
+            return None;
+        }
+        let mut file = vec![VERSION];
+        file.extend_from_slice(&count.to_le_bytes());
+        file.extend_from_slice(&stamp.to_le_bytes());
+        for (name, position) in self.recorded() {
+            put_entry(&mut file, name, position);
+        }
+        Some(file)
+    }
+
+    /// Takes over what `sources.db` knows of the configured sources; returns the stamp.
+    ///
+    /// # Errors
+    /// What is wrong with the file, as the log tells it. Nothing is taken over then.
+    pub fn decode(&mut self, file: &[u8]) -> Result<u64, &'static str> {
+        let Some((version, rest)) = file.split_first() else { return Err("short buffer") };
+        let (Some((count, rest)), true) = (rest.split_first_chunk::<8>(), file.len() >= 17) else {
+            return Err("short buffer");
+        };
+        if *version != VERSION {
+            return Err("sources: encoded version not known");
+        }
+        let Some((stamp, mut rest)) = rest.split_first_chunk::<8>() else {
+            return Err("short buffer");
+        };
+        let mut found = Vec::new();
+        for _ in 0..u64::from_le_bytes(*count) {
+            found.push(take_entry(&mut rest).ok_or("unexpected EOF")?);
+        }
+        for (name, position) in found {
+            if let Some(known) = self.sources.get_mut(name) {
+                *known = Some(position);
+            }
+        }
+        Ok(u64::from_le_bytes(*stamp))
+    }
+}
+
+/// Appends an entry.
+pub fn put_entry(out: &mut Vec<u8>, name: &[u8], position: &SourcePosition) {
+    put_uvarint(out, name.len() as u64);
+    out.extend_from_slice(name);
+    put_uvarint(out, position.sequence);
+    put_uvarint(out, position.identity.len() as u64);
+    out.extend_from_slice(position.identity.as_bytes());
+}
+
+/// Takes an entry off the front of `input`; `None` when it breaks off.
+pub fn take_entry<'a>(input: &mut &'a [u8]) -> Option<(&'a [u8], SourcePosition)> {
+    let name = take_text(input)?;
+    let sequence = take_uvarint(input)?;
+    let identity = String::from_utf8_lossy(take_text(input)?).into_owned();
+    Some((name, SourcePosition { sequence, identity }))
+}
+
+fn take_text<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = usize::try_from(take_uvarint(input)?).ok()?;
+    let (text, rest) = input.split_at_checked(len)?;
+    *input = rest;
+    Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn positions() -> SourcePositions {
+        let source = |name: &str, filter: &str| StreamSource {
+            name: name.to_owned(),
+            filter_subject: filter.to_owned(),
+            ..StreamSource::default()
+        };
+        let sources = vec![source("A", ""), source("B", "b.*")];
+        SourcePositions::of(&StreamConfig { sources, ..StreamConfig::default() })
+    }
+
+    fn record(positions: &mut SourcePositions, value: &str) {
+        let header = format!("NATS/1.0\r\nNats-Stream-Source: {value}\r\n\r\n");
+        positions.record(header.as_bytes());
+    }
+
+    fn at(sequence: u64, identity: &str) -> SourcePosition {
+        SourcePosition { sequence, identity: identity.to_owned() }
+    }
+
+    #[test]
+    fn the_last_message_of_each_configured_source_counts() {
+        let mut positions = positions();
+        assert_eq!(positions.get("A > >"), None);
+        record(&mut positions, "A 7 > > a ident");
+        record(&mut positions, "A 5 > > a other");
+        record(&mut positions, "B 9 b.* > b.1");
+        assert_eq!(positions.get("A > >"), Some(&at(5, "other")), "not the highest");
+        assert_eq!(positions.get("B b.* >"), Some(&at(9, "")));
+        // Older forms, other sources, and what is no number.
+        for value in ["A 8", "$JS.ACK.A.C.1.9.9.1.0", "B 10 > > b.1", "C 1 > > c", "A x > > a"] {
+            record(&mut positions, value);
+        }
+        assert_eq!(positions.get("A > >"), Some(&at(5, "other")));
+        assert_eq!(positions.get("B b.* >"), Some(&at(9, "")));
+        positions.follow(&[StreamSource { name: "A".to_owned(), ..StreamSource::default() }]);
+        assert_eq!(positions.get("B b.* >"), None, "a source that is removed is forgotten");
+        assert_eq!(positions.get("A > >"), Some(&at(5, "other")));
+    }
+
+    #[test]
+    fn the_file_has_the_layout_of_the_reference() {
+        let mut known = positions();
+        known.import(None);
+        assert_eq!(known.encode(9), None);
+        record(&mut known, "A 300 > > a ident");
+        let file = known.encode(9).expect("something is known");
+        let expected = b"\x01\x01\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x05A > >\xac\x02\x05ident";
+        assert_eq!(file, expected);
+        let mut read = positions();
+        assert_eq!(read.decode(&file), Ok(9));
+        assert_eq!(read.get("A > >"), known.get("A > >"));
+        let mut other = SourcePositions::default();
+        assert_eq!(other.decode(&file), Ok(9));
+        assert!(other.is_empty(), "what is not configured is passed over");
+    }
+
+    #[test]
+    fn a_source_without_messages_is_told_from_one_whose_position_is_lost() {
+        let mut lost = positions();
+        record(&mut lost, "A 7 > > a");
+        lost.import(None);
+        assert!(lost.is_lost("B b.* >") && !lost.is_lost("A > >"));
+        let mut replica = positions();
+        replica.import(Some(lost.export()));
+        assert_eq!(replica.export(), lost.export());
+        assert_eq!(lost.decode(&positions().encode(1).expect("entries")), Ok(1));
+        assert!(!lost.is_lost("B b.* >") && lost.get("B b.* >").is_none());
+    }
+
+    #[test]
+    fn damaged_files_are_told_apart_and_change_nothing() {
+        let mut known = positions();
+        record(&mut known, "A 300 > > a ident");
+        let file = known.encode(9).expect("something is known");
+        let mut read = positions();
+        for cut in 0..file.len() {
+            let expected = if cut < 17 { "short buffer" } else { "unexpected EOF" };
+            assert_eq!(read.decode(&file[..cut]), Err(expected), "{cut}");
+        }
+        let mut newer = file;
+        newer[0] = 2;
+        assert_eq!(read.decode(&newer), Err("sources: encoded version not known"));
+        newer[0] = 1;
+        newer[1..9].fill(0xff);
+        assert_eq!(read.decode(&newer), Err("unexpected EOF"));
+        assert_eq!(read.get("A > >"), None);
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_survived(tail in prop::collection::vec(any::<u8>(), 0..200)) {
+            let _ = positions().decode(&[&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &tail].concat());
+            positions().record(&tail);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Finding the messages of a replicated interest or work-queue stream that no consumer needs.
+//!
+//! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot when the message is
+//! not applied here yet or a consumer is not running here yet, and an earlier leader may have ended before it
+//! did. Such sequences are noted as one range, which a review works through in parts.
+
+use crate::config::RetentionPolicy;
+use crate::store::filter::SubjectFilter;
+use crate::store::read_budget::{ALLOWANCE, quickly};
+use crate::store::{Lookup, Store};
+use crate::stream::Stream;
+use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use std::time::Duration;
+
+/// Messages that one part of a review looks at.
+const MAX_SCANNED_PER_TURN: usize = 250;
+/// How long a follower of a reference server keeps a message that no consumer takes: the leader may know of a
+/// consumer that this server has not heard of yet.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// The consumers' interest in one message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Demand {
+    /// The filter of a consumer matches it.
+    pub is_taken: bool,
+    /// Such a consumer has not acknowledged it.
+    pub is_needed: bool,
+}
+
+impl Stream {
+    /// Adds the sequences from `first` to `last` to the next review.
+    pub fn request_review(&mut self, first: StreamSequence, last: StreamSequence) {
+        if self.removes_acknowledged()
+            && let Some(replica) = &mut self.replica
+        {
+            let (from, to) = replica.review.unwrap_or((first, last));
+            replica.review = Some((from.min(first), to.max(last)));
+        }
+    }
+
+    /// Whether [`Stream::retention_scan_step`] has something to look at now.
+    pub fn has_review(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| {
+            replica.review.is_some_and(|(first, _)| first <= self.last_sequence)
+                && replica.replica_status.knows_consumers
+                && replica.replica_status.is_consistent
+                && (replica.leader.is_some() || replica.follows_reference)
+        })
+    }
+
+    /// The sequence at which [`Stream::retention_scan_step`] goes on.
+    pub fn review_position(&self) -> Option<StreamSequence> {
+        self.replica.as_ref()?.review.map(|(first, _)| first).filter(|_| self.has_review())
+    }
+
+    /// Reviews a bounded number of messages. Returns whether the next part can follow at once.
+    pub fn retention_scan_step(
+        &mut self,
+        has_consumers: bool,
+        mut demand: impl FnMut(StreamSequence, &[u8]) -> Demand,
+        now: Timestamp,
+    ) -> bool {
+        if !self.has_review() || self.has_many_removals() {
+            return false;
+        }
+        let review = self.replica.as_mut().and_then(|replica| replica.review.take());
+        let Some((mut next, last)) = review.filter(|_| self.removes_acknowledged()) else {
+            return false;
+        };
+        let (leads, is_interest) =
+            (self.leads(), self.config.retention == RetentionPolicy::Interest);
+        if leads && is_interest && !has_consumers && last <= self.last_sequence {
+            if self.store.fast_state().messages > 0 {
+                self.propose_purge();
+            }
+            return false;
+        }
+        let mut goes_on = true;
+        let mut allowance = ALLOWANCE;
+        for round in 0..MAX_SCANNED_PER_TURN {
+            let start = next.max(StreamSequence::new(1));
+            let load = |store: &mut dyn Store| store.load_next(&SubjectFilter::All, start);
+            // The driver prefetches only the first message of a part.
+            let found = match round {
+                0 => Some(load(&mut *self.store)),
+                _ => quickly(&mut *self.store, &mut allowance, load),
+            };
+            let Some(found) = found else { break };
+            let Ok(Lookup::Found(message)) = found else {
+                if found.is_err() {
+                    goes_on = false;
+                    break;
+                }
+                (next, goes_on) = (next.max(self.last_sequence.next()), false);
+                break;
+            };
+            next = message.sequence();
+            if next > last {
+                break;
+            }
+            let Demand { is_taken, is_needed } = demand(next, message.subject());
+            // A work queue keeps what no consumer takes yet.
+            if leads && !is_needed && (is_interest || is_taken) {
+                self.propose_removal(next);
+            } else if !leads && is_interest && !is_taken {
+                if now.saturating_since(message.timestamp()) < GRACE {
+                    goes_on = false;
+                    break;
+                }
+                if let Err(error) = self.store.remove(next) {
+                    self.store_failed(error);
+                }
+            }
+            next = next.next();
+        }
+        if next <= last {
+            self.request_review(next, last);
+        }
+        self.settle(now);
+        goes_on && next <= last
+    }
+}

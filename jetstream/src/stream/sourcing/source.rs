@@ -1,0 +1,91 @@
+//! Deliveries of sources.
+
+use super::delivery::{Delivery, source_header};
+use super::mirror::stripped;
+use crate::api::error::ErrorKind;
+use crate::headers;
+use crate::stream::Stream;
+use crate::stream::apply::{Member, Place};
+use crate::stream::check::Refusal;
+use crate::stream::message::{Inbound, Origin, Published};
+use crate::util::time::Timestamp;
+use bytes::Bytes;
+
+impl Stream {
+    /// Takes in a message of a source, which gets a sequence and time of its own.
+    pub(super) fn source_delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
+        let Some(link) = self.sourcing.link_mut(number) else { return };
+        let Some(delivery) = Delivery::of_reply(&message.reply) else { return };
+        if link.consumer != delivery.consumer || delivery.deliveries > 1 {
+            return;
+        }
+        let (origin_sequence, taken, delivered) =
+            (link.origin_sequence, link.taken, link.delivered);
+        let is_next = delivery.consumer_sequence == delivered.saturating_add(1);
+        if delivery.stream_sequence <= origin_sequence {
+            if is_next {
+                link.delivered = delivery.consumer_sequence;
+            } else if delivery.consumer_sequence <= delivered && link.source.consumer.is_some() {
+                // The consumer that was provided counts anew, and may be that of another stream. What it
+                // delivers must not be acknowledged unseen.
+                link.next_sequence = origin_sequence.saturating_add(1);
+                self.retry(number, now);
+            }
+            return;
+        }
+        if !is_next {
+            // Deliveries got lost, or the consumer counts anew. To wait until it has reached the old count would
+            // pass over messages.
+            link.next_sequence = origin_sequence.saturating_add(1);
+            return self.retry(number, now);
+        }
+        link.delivered = delivery.consumer_sequence;
+        link.origin_sequence = delivery.stream_sequence;
+        link.taken = delivery.stream_sequence;
+        link.set_pending(delivery.pending);
+        let mut header = stripped(&message.header).to_vec();
+        headers::remove(&mut header, headers::STREAM_SOURCE);
+        let (name, identity) = (&link.index_name, &link.identity);
+        let value = source_header(name, delivery.stream_sequence, &message.subject, identity);
+        headers::append(&mut header, headers::STREAM_SOURCE, &value);
+        let random = &mut self.random;
+        let Some(link) = self.sourcing.link(number) else { return };
+        let inbound = Inbound {
+            subject: link.transformed(&message.subject, || random.bits()),
+            reply: Bytes::new(),
+            header: header.into(),
+            payload: message.payload,
+            from: Origin::Source,
+        };
+        let subject = inbound.subject.clone();
+        let published = match self.check(inbound, now) {
+            Ok(proposal) => self.store_or_propose(proposal, subject, Place::Next, Member::No, now),
+            Err(Refusal::Error(error)) => Published::Refused(error),
+            // It was sourced, or published here, before.
+            Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
+        };
+        match published {
+            Published::Refused(error) => {
+                // A full stream is no error: its source waits until there is room.
+                if !error.is(ErrorKind::StreamStoreFailed) {
+                    let name = self.sourcing.link(number).map(|link| link.index_name.as_str());
+                    self.warn(format!(
+                        "Error processing inbound source {} for '{}' > '{}': {error}",
+                        crate::quote::quote(name.unwrap_or_default()),
+                        self.context.account,
+                        self.config.name
+                    ));
+                }
+                if let Some(link) = self.sourcing.link_mut(number) {
+                    link.delivered = delivered;
+                    link.origin_sequence = origin_sequence;
+                    link.taken = taken;
+                    link.next_sequence = delivery.stream_sequence;
+                }
+                self.retry(number, now);
+            }
+            Published::Failed(_) => self.disconnect(number),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Work too long for one turn of the driver, done in parts by [`Stream::next_step`]: committing a
+//! batch or storing one from the log, and handling many messages that expire at once.
+//!
+//! A publisher may also expect a last sequence for a wildcard subject, which is slow to find in a large stream. The
+//! message then waits ([`Stream::wanted_last`]) while the driver looks it up on any thread
+//! ([`Stream::found_last`]).
+//!
+//! A part that would load a block ends before that, so that the driver can load it ([`Stream::take_wanted_access`]).
+//!
+//! Invariant: as long as [`Stream::has_more`], nothing else may be asked of the stream.
+
+use super::publish_headers::{PublishHeaders, given};
+use super::replicated::Queued;
+use super::tracing::Tracing;
+use super::{Inbound, LARGE, Published, Stream, rules};
+use crate::config::StorageType;
+use crate::headers;
+use crate::store::Access;
+use crate::store::filter::SubjectFilter;
+use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
+use bytes::Bytes;
+use std::borrow::Cow;
+use sublist::subject::subject_has_wildcard;
+
+/// Messages that expired, or that the store wants published, in one part.
+const MAX_SETTLED_PER_TURN: usize = 250;
+
+/// The last message of a subject with wildcards.
+#[derive(Debug)]
+pub(super) struct LastOf {
+    subject: Bytes,
+    /// Its sequence, 0 if there is none; `None` until it is found.
+    sequence: Option<u64>,
+}
+
+/// Whether the next part waits for a block of the store.
+#[derive(Debug, Default)]
+pub(super) enum Loading {
+    #[default]
+    No,
+    /// It does, and the driver has not taken that yet.
+    Wanted(Box<Access<'static>>),
+    /// The driver loads the block.
+    Taken,
+    /// This part makes one access even if its block is not loaded, so that a block which does not stay stops nothing.
+    Done,
+}
+
+impl Stream {
+    /// Whether something is left that was too much for one turn.
+    pub fn has_more(&self) -> bool {
+        self.suspended.is_some()
+            || self.atomic.is_committing()
+            || self.is_applying()
+            || !self.expired.is_empty()
+            || !self.internal.is_empty()
+            || !matches!(self.loading, Loading::No)
+            || self.has_unblocked_queue()
+    }
+
+    /// What the driver should prefetch before it calls [`next_step`](Stream::next_step), which is slow otherwise.
+    pub(crate) fn take_wanted_access(&mut self) -> Option<Access<'static>> {
+        match std::mem::replace(&mut self.loading, Loading::Taken) {
+            Loading::Wanted(access) => Some(*access),
+            other => {
+                self.loading = other;
+                None
+            }
+        }
+    }
+
+    /// Whether `access` must wait for the next part, because it would load a block.
+    pub(super) fn must_load(&mut self, access: Option<Access<'_>>) -> bool {
+        let Some(access) = access else { return false };
+        match self.loading {
+            Loading::Wanted(_) | Loading::Taken => {}
+            Loading::No if self.store.is_cached(&access) => return false,
+            Loading::No => self.loading = Loading::Wanted(Box::new(access.into_owned())),
+            Loading::Done => {
+                self.loading = Loading::No;
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Does the next part of the remaining work. Returns the outcome of a publish if that is now known.
+    pub fn next_step(&mut self, now: Timestamp) -> Option<Published> {
+        if !matches!(self.loading, Loading::No) {
+            self.loading = Loading::Done;
+        }
+        let published = match self.suspended.take() {
+            Some(message) => {
+                let published = match self.tracing.as_deref() {
+                    Some(&Tracing::Suspended { only }) => {
+                        self.end_traced(message, only, now);
+                        None
+                    }
+                    _ => Some(self.take_in(message, now)),
+                };
+                self.last_of = None;
+                published
+            }
+            None if self.is_applying() => {
+                self.next_committed_step(now);
+                None
+            }
+            None => self.commit_step(now),
+        };
+        self.record_traced(published.as_ref());
+        self.settle(now);
+        if matches!(self.loading, Loading::Done) {
+            self.loading = Loading::No;
+        }
+        published
+    }
+
+    /// The filter whose last message the driver should look up before it calls [`next_step`](Stream::next_step),
+    /// which is slow otherwise.
+    pub(crate) fn wanted_last(&self) -> Option<SubjectFilter> {
+        let wanted = self.last_of.as_ref().filter(|last| last.sequence.is_none())?;
+        Some(SubjectFilter::new(&wanted.subject))
+    }
+
+    /// Supplies the result of that lookup; 0 if there is no such message.
+    pub(crate) fn found_last(&mut self, sequence: StreamSequence) {
+        if let Some(wanted) = &mut self.last_of {
+            wanted.sequence = Some(sequence.get());
+        }
+    }
+
+    /// The sequence of the last message of a subject, if it was looked for.
+    pub(super) fn known_last(&self, subject: &[u8]) -> Option<u64> {
+        let known = self.last_of.as_ref().filter(|last| last.subject == subject)?;
+        known.sequence
+    }
+
+    /// Whether the message must wait for a lookup of its expected subject's last sequence. If so, registers the lookup.
+    pub(super) fn must_look_for_last(&mut self, fields: &PublishHeaders<'_>) -> bool {
+        let Some(subject) = given(fields.expected_subject) else { return false };
+        let is_requested = given(fields.expected_last_subject_sequence).is_some();
+        if !is_requested
+            || !subject_has_wildcard(subject)
+            || self.store.fast_state().messages < LARGE
+        {
+            return false;
+        }
+        if self.last_of.as_ref().is_some_and(|last| last.subject == subject) {
+            return false;
+        }
+        self.last_of = Some(LastOf { subject: Bytes::copy_from_slice(subject), sequence: None });
+        true
+    }
+
+    /// What checking and storing a message needs from the stream's files; `None` if it only appends.
+    pub fn access_of<'a>(
+        &self,
+        subject: &'a [u8],
+        header: &'a [u8],
+        payload: &[u8],
+    ) -> Option<Access<'a>> {
+        let config = &self.config;
+        if config.storage != StorageType::File {
+            return None;
+        }
+        let value = |name| headers::value(header, name);
+        let expects =
+            !header.is_empty() && value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE).is_some();
+        let reads_last = expects || config.allow_msg_counter || self.republish.is_some();
+        let has_limit = config.max_msgs > 0 || config.max_bytes > 0;
+        if !(reads_last
+            || has_limit
+            || config.max_msgs_per_subject > 0
+            || self.context.is_encrypted
+            || self.lacking.is_some())
+        {
+            return None;
+        }
+        let bytes = rules::stored_size(config.storage, subject.len(), header.len(), payload.len());
+        let transformed =
+            self.transform.as_ref().and_then(|to| to.match_subject(subject, || 0).ok());
+        let subject = transformed.map_or(Cow::Borrowed(subject), Cow::Owned);
+        let other =
+            expects.then(|| value(headers::EXPECTED_LAST_SUBJECT_SEQUENCE_SUBJECT)).flatten();
+        let last_of = reads_last.then(|| other.map_or_else(|| subject.clone(), Cow::Borrowed));
+        Some(Access::Publish { subject, bytes, last_of })
+    }
+
+    /// Keeps a message until the next part.
+    pub(super) fn suspend(&mut self, message: Inbound) -> Published {
+        self.suspended = Some(message);
+        Published::Staged
+    }
+
+    /// Handles a bounded number of the store's requests: expiries, markers and scheduled messages. Called at the
+    /// end of every entry point that can cause them. Storing here causes no further ones, as they are triggered
+    /// only by time.
+    pub(super) fn settle(&mut self, now: Timestamp) {
+        self.drain_store();
+        // Nothing may come between the messages of a batch.
+        let mut left = if self.atomic.is_storing() { 0 } else { MAX_SETTLED_PER_TURN };
+        while left > 0
+            && let Some(sequence) = self.expired.pop_front()
+        {
+            if self.replica.is_some() {
+                self.propose_removal(sequence);
+            } else if self.must_load(Some(Access::Remove(sequence))) {
+                self.expired.push_front(sequence);
+                left = 0;
+                break;
+            } else if let Err(error) = self.store.remove(sequence) {
+                self.store_failed(error);
+            }
+            self.drain_store();
+            left -= 1;
+        }
+        while left > 0
+            && let Some(message) = self.internal.pop_front()
+        {
+            if self.replica.is_some() {
+                // A follower drops it, and gets it from the leader.
+                self.admit(Queued { message, link: None }, now);
+            } else if self.must_load(self.access_of(
+                &message.subject,
+                &message.header,
+                &message.payload,
+            )) {
+                self.internal.push_front(message);
+                break;
+            } else {
+                self.publish_single(message, now);
+            }
+            self.drain_store();
+            left -= 1;
+        }
+        if self.replica.is_some() && !self.has_rollup() && !self.is_applying() {
+            // A replica stores only what is durable in the logs of a quorum.
+            self.committed(self.last_sequence);
+            self.drain_queue(now);
+        }
+        #[cfg(debug_assertions)]
+        self.check_invariants();
+    }
+}

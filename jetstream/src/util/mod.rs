@@ -1,0 +1,10 @@
+//! Time, randomness and accounting that stores, engines and shards share.
+
+pub mod clock;
+pub mod cpu_yield;
+pub mod meter;
+pub mod parallel;
+pub mod random;
+pub mod time;
+pub mod varint;
+pub(crate) mod work_counter;

@@ -1,0 +1,74 @@
+//! Runs independent work in parallel on the driver's threads, since this crate has none.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// A parallel for loop: calls the function with each index below the count, on any threads, and returns when all
+/// calls are done. Calls may nest.
+pub type ParallelFor = Arc<dyn Fn(usize, &(dyn Fn(usize) + Sync)) + Send + Sync>;
+
+/// One call after the other.
+pub(crate) fn in_turn() -> ParallelFor {
+    Arc::new(|count, call| (0..count).for_each(call))
+}
+
+/// Runs calls on at most half of the processors, so that the others are free for clients.
+pub(crate) fn on_half(spread: &ParallelFor) -> ParallelFor {
+    let spread = spread.clone();
+    Arc::new(move |count, call| {
+        let next = AtomicUsize::new(0);
+        spread(processors().div_ceil(2).min(count), &|_| {
+            while let at = next.fetch_add(1, Ordering::Relaxed)
+                && at < count
+            {
+                call(at);
+            }
+        });
+    })
+}
+
+/// Takes a dozen system calls.
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Maps `items` in parallel, keeping their order.
+pub(crate) fn all_of<T: Sync, R: Send>(
+    spread: &ParallelFor,
+    items: &[T],
+    make: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
+    let made: Vec<Mutex<Option<R>>> = items.iter().map(|_| Mutex::new(None)).collect();
+    spread(items.len(), &|at| {
+        let result = make(&items[at]);
+        *made[at].lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+    });
+    let taken = |made: Mutex<Option<R>>| made.into_inner().unwrap_or_else(PoisonError::into_inner);
+    made.into_iter().map(|made| taken(made).expect("all calls were made")).collect()
+}
+
+/// Like `all_of`, for CPU-bound work: uses at most one thread per processor, since more would only evict each
+/// other's caches.
+pub(crate) fn all_computed<T: Sync, R: Send>(
+    spread: &ParallelFor,
+    items: &[T],
+    make: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
+    if items.is_empty() {
+        return Vec::new();
+    }
+    let next = AtomicUsize::new(0);
+    let lanes: Vec<()> = vec![(); processors().min(items.len())];
+    let made = all_of(spread, &lanes, |()| {
+        let mut made = Vec::new();
+        while let at = next.fetch_add(1, Ordering::Relaxed)
+            && let Some(item) = items.get(at)
+        {
+            made.push((at, make(item)));
+        }
+        made
+    });
+    let mut made: Vec<(usize, R)> = made.into_iter().flatten().collect();
+    made.sort_unstable_by_key(|(at, _)| *at);
+    made.into_iter().map(|(_, made)| made).collect()
+}

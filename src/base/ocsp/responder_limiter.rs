@@ -1,0 +1,170 @@
+//! How long responders are waited for.
+//!
+//! A handshake waits on a thread for the responder of its client's certificate, and there are only so
+//! many threads. So that one responder that does not answer cannot take them all from the clients of
+//! others, few handshakes wait for one responder at a time; and once it has been silent, it is left
+//! alone for a moment, after which one handshake tries it again.
+
+use crate::base::config::url::Url;
+use parking_lot::{Condvar, Mutex};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Handshakes that wait for one responder.
+const MAX_REQUESTING: usize = 16;
+/// Others wait for this long for one of these places. A responder that goes on answering is waited
+/// for longer.
+const PLACE_WAIT: Duration = Duration::from_millis(250);
+/// A responder goes on answering if its last reply is not older than this.
+const STEADY: Duration = Duration::from_secs(1);
+/// How long a responder that was silent is left alone.
+const LEFT_ALONE: Duration = Duration::from_secs(5);
+/// Responders that are remembered after they were silent. They stand in certificates of trusted
+/// authorities, so there are few.
+const MAX_SILENT: usize = 1024;
+
+/// Why a responder is not asked.
+const SILENT: &str = "responder has not answered a moment ago";
+const CROWDED: &str = "too many wait for the responder";
+
+/// What is known of a responder.
+#[derive(Debug, Default)]
+struct Known {
+    asking: usize,
+    replied: Option<Instant>,
+    /// It was silent, and is left alone until then.
+    silent_until: Option<Instant>,
+}
+
+/// The responders that are being asked, or have been silent.
+#[derive(Debug, Default)]
+pub struct ResponderLimiter {
+    responders: Mutex<BTreeMap<String, Known>>,
+    place_is_free: Condvar,
+}
+
+impl ResponderLimiter {
+    /// Asks a responder unless it is known to be silent, or too many wait for it. `ask` fails where
+    /// there is no reply at all.
+    ///
+    /// # Errors
+    /// There is no reply, or the responder is not asked.
+    pub fn ask<T>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        ask: impl FnOnce() -> Result<T, String>,
+    ) -> Result<T, String> {
+        let host = Url::parse(address).map_or_else(|_| address.to_owned(), |url| url.host);
+        self.enter(&host, timeout)?;
+        let begun = Instant::now();
+        let response = ask();
+        self.leave(&host, begun, response.is_ok());
+        response
+    }
+
+    /// Takes a place among those who wait for the responder.
+    fn enter(&self, host: &str, timeout: Duration) -> Result<(), String> {
+        let begun = Instant::now();
+        let mut responders = self.responders.lock();
+        loop {
+            let now = Instant::now();
+            let known = responders.entry(host.to_owned()).or_default();
+            let places = match known.silent_until {
+                Some(until) if now < until => return Err(SILENT.to_owned()),
+                Some(_) if known.asking > 0 => return Err(SILENT.to_owned()),
+                Some(_) => 1,
+                None => MAX_REQUESTING,
+            };
+            if known.asking < places {
+                known.asking += 1;
+                return Ok(());
+            }
+            let is_steady = known.replied.is_some_and(|at| now.duration_since(at) < STEADY);
+            let limiter = if is_steady { timeout } else { PLACE_WAIT.min(timeout) };
+            let until = begun + limiter;
+            if now >= until {
+                return Err(CROWDED.to_owned());
+            }
+            self.place_is_free.wait_until(&mut responders, until.min(now + PLACE_WAIT));
+        }
+    }
+
+    fn leave(&self, host: &str, begun: Instant, replied: bool) {
+        let mut responders = self.responders.lock();
+        let now = Instant::now();
+        let Some(known) = responders.get_mut(host) else { return };
+        known.asking = known.asking.saturating_sub(1);
+        if replied {
+            known.replied = Some(now);
+            known.silent_until = None;
+        } else if known.replied.is_none_or(|at| at < begun) {
+            // Nobody else has got a reply meanwhile either.
+            known.silent_until = Some(now + LEFT_ALONE);
+        }
+        let of_use = |known: &Known| {
+            let steady = known.replied.is_some_and(|at| now.duration_since(at) < STEADY);
+            known.asking > 0 || known.silent_until.is_some_and(|until| now < until) || steady
+        };
+        if responders.len() > MAX_SILENT {
+            responders.retain(|_, known| of_use(known));
+        }
+        drop(responders);
+        self.place_is_free.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc;
+
+    const URL: &str = "http://silent.example/ocsp";
+    const LONG: Duration = Duration::from_secs(60);
+
+    /// 200 connections with one certificate, whose responder did not answer, kept everybody else out.
+    #[test]
+    fn few_wait_for_a_silent_responder_and_none_for_a_moment_afterwards() {
+        let limiter = ResponderLimiter::default();
+        let (requested, asks) = mpsc::channel();
+        let (silence, ends) = mpsc::channel::<()>();
+        let ends = Mutex::new(ends);
+        let silent = || {
+            requested.send(()).unwrap();
+            // Returns when the other end is gone.
+            let _ = ends.lock().recv();
+            Err::<(), _>("i/o timeout".to_owned())
+        };
+        std::thread::scope(|scope| {
+            let waiting: Vec<_> = (0..MAX_REQUESTING)
+                .map(|_| scope.spawn(|| limiter.ask(URL, LONG, silent)))
+                .collect();
+            asks.iter().take(MAX_REQUESTING).for_each(drop);
+            let refused = limiter.ask(URL, LONG, || Ok(()));
+            assert_eq!(refused.unwrap_err(), CROWDED);
+            assert_eq!(limiter.ask("http://other.example", LONG, || Ok(1)), Ok(1));
+            drop(silence);
+            for waiting in waiting {
+                assert_eq!(waiting.join().unwrap().unwrap_err(), "i/o timeout");
+            }
+        });
+        assert_eq!(limiter.ask(URL, LONG, || Ok(())).unwrap_err(), SILENT);
+        // When the moment is over, one of them tries again.
+        let over = |known: &mut Known| known.silent_until = Some(Instant::now());
+        limiter.responders.lock().values_mut().for_each(over);
+        let others = || limiter.ask(URL, LONG, || Ok(())).unwrap_err();
+        assert_eq!(limiter.ask(URL, LONG, || Ok(others())), Ok(SILENT.to_owned()));
+        assert_eq!(limiter.ask(URL, LONG, || Ok(2)), Ok(2));
+    }
+
+    #[test]
+    fn one_answer_that_does_not_come_is_no_silence() {
+        let limiter = ResponderLimiter::default();
+        let lost = limiter.ask(URL, LONG, || {
+            limiter.ask(URL, LONG, || Ok(()))?;
+            Err::<(), _>("i/o timeout".to_owned())
+        });
+        assert!(lost.is_err());
+        assert_eq!(limiter.ask(URL, LONG, || Ok(3)), Ok(3));
+    }
+}

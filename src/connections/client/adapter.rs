@@ -1,0 +1,168 @@
+//! The part of `Client` that connections of other protocols use. MQTT clients log in, subscribe, publish and appear
+//! in monitoring like NATS clients, but parse and write their own packets.
+
+use super::Client;
+use crate::base::closed::ClosedState;
+use crate::core::account::{Account, Mappings, TrafficBatch};
+use crate::core::auth::ConnectOptions;
+use crate::core::auth::login::LoginTrigger;
+use crate::core::delivery::Fanout;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::Subscription as _;
+use eventloop::Io;
+use parser::compat::quote::quote;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The state of a login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoginState {
+    /// Authentication is in progress.
+    Waits,
+    /// The client is logged in.
+    In,
+    /// The connection is closing.
+    Ends(ClosedState),
+}
+
+impl Client {
+    /// The client's account.
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
+    /// The account's subject mappings.
+    pub(crate) fn current_mappings(&self) -> Option<Arc<Mappings>> {
+        self.account.mappings()
+    }
+
+    /// The largest message that it may publish, headers included; negative for any.
+    pub(crate) fn max_payload(&self) -> i64 {
+        self.limits.max_payload
+    }
+
+    /// Consumes the PROXY header and TLS handshake from the front of `bytes`. Returns `false` until both are complete.
+    pub(crate) fn is_opened(&mut self, io: &mut Io<'_>, bytes: &[u8], pos: &mut usize) -> bool {
+        self.opening.is_none() || self.opening_input(io, bytes, pos)
+    }
+
+    /// Logs in with these credentials; [`Client::standing`] reports the result.
+    pub(crate) fn present(&mut self, io: &mut Io<'_>, mut credentials: ConnectOptions) {
+        if self.shared.server.authenticator().operators().is_none() {
+            credentials.jwt.clear();
+        }
+        self.shared.set_rtt(self.accepted.elapsed());
+        *self.login.options = credentials;
+        self.update_details();
+        let step = self.login.begin(&self.shared, LoginTrigger::FirstConnect);
+        self.resume(io, step);
+    }
+
+    /// Returns the state of the login.
+    pub(crate) fn standing(&self) -> LoginState {
+        match self.reason {
+            Some(reason) => LoginState::Ends(reason),
+            None if self.login.waits() => LoginState::Waits,
+            None => LoginState::In,
+        }
+    }
+
+    /// The user name as presented. Empty for an OIDC user, because a reload removes the retained messages of names
+    /// that the configuration does not know.
+    pub(crate) fn user_name(&self) -> &str {
+        if self.login.user().is_some_and(|user| user.is_oidc) {
+            ""
+        } else {
+            &self.login.options.user
+        }
+    }
+
+    /// Whether its user may publish to that subject. Logs a violation if not.
+    #[inline]
+    pub(crate) fn may_publish(&mut self, subject: &[u8]) -> bool {
+        let reserved =
+            matches!(subject.first(), Some(b'_' | b'$')) && self.is_reserved_subject(subject);
+        let allowed = !reserved
+            && match &mut self.permissions {
+                Some(check) => check.allows(&self.shared, subject),
+                None => true,
+            };
+        if !allowed {
+            let quoted = quote(subject);
+            self.shared.error_about(subject, format_args!("Publish Violation - Subject {quoted}"));
+        }
+        allowed
+    }
+
+    /// Adds a subscription. `is_own` means that the client asked for the subject; other subjects are refused only
+    /// by a deny rule.
+    ///
+    /// # Errors
+    /// Returns whether permissions caused the refusal, and a message for the log.
+    pub(crate) fn add_subscription(
+        &mut self,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+        sid: &[u8],
+        to: Destination,
+        is_own: bool,
+    ) -> Result<Arc<Subscription>, (bool, String)> {
+        let allowed = match is_own {
+            true => self.may_subscribe(subject, queue),
+            false => !self.is_denied(subject),
+        };
+        let (quoted, shown) = (quote(subject), String::from_utf8_lossy(sid).into_owned());
+        if !allowed {
+            let text = format!("Subscription Violation - Subject {quoted}, SID {shown}");
+            return Err((true, text));
+        }
+        let settings = self.shared.server.settings();
+        let tokens = 1 + memchr::memchr_iter(b'.', subject).count();
+        if is_own
+            && settings.max_subscription_tokens > 0
+            && tokens > settings.max_subscription_tokens
+        {
+            let violation = "Subscription Violation Too Many Tokens";
+            return Err((true, format!("{violation} - Subject {quoted}, SID {shown}")));
+        }
+        if self.max_subscriptions >= 0
+            && self.shared.subscription_count() as i64 >= self.max_subscriptions
+        {
+            return Err((false, "maximum subscriptions exceeded".to_owned()));
+        }
+        let sub = Arc::new(Subscription::new(subject, queue, sid, to));
+        if self.insert(&sub) { Ok(sub) } else { Err((false, format!("Invalid Subject {quoted}"))) }
+    }
+
+    /// Whether a deny rule forbids its user to subscribe to that subject.
+    pub(crate) fn is_denied(&self, subject: &[u8]) -> bool {
+        self.permissions.as_ref().is_some_and(|check| check.permissions.denies(subject, b""))
+    }
+
+    /// Ends a subscription.
+    pub(crate) fn end_subscription(&mut self, sub: &Arc<Subscription>) {
+        debug_assert!(!sub.sid().is_empty() && !sub.subject().is_empty());
+        self.remove(sub);
+    }
+
+    /// Counts the messages of one read and the deliveries that they caused.
+    pub(crate) fn count_traffic(
+        &mut self,
+        fanout: &mut Fanout,
+        own: &TrafficBatch,
+        batch: &mut TrafficBatch,
+        at: u64,
+    ) {
+        if own.in_messages > 0 {
+            self.shared.in_messages.fetch_add(own.in_messages, Ordering::Relaxed);
+            self.shared.in_bytes.fetch_add(own.in_bytes, Ordering::Relaxed);
+            self.shared.touch(at);
+        }
+        let (out, elsewhere) = fanout.take_traffic();
+        let mut all = *own;
+        all.add(&out);
+        self.account.traffic.add(&all);
+        batch.add(&all);
+        batch.add(&elsewhere);
+    }
+}

@@ -1,0 +1,111 @@
+//! Dialing other servers. Name lookups and connects block, so they run on threads of their own.
+
+use crate::base::advertise::parse_host_port;
+use crate::base::config::options::Options;
+use crate::base::process::host::interface_addresses;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+/// The default connect timeout.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to try; resolved
+/// addresses for which `is_own` holds are skipped.
+///
+/// # Errors
+/// Returns the text of the last failure, or reports that the name resolves only to this server.
+pub fn dial(
+    address: &str,
+    random: u64,
+    timeout: Duration,
+    is_own: impl Fn(&SocketAddr) -> bool,
+) -> Result<(TcpStream, SocketAddr), String> {
+    let (host, _) = crate::base::config::url::split_host_port(address)?;
+    let looked_up = address.to_socket_addrs();
+    let found = looked_up.map_err(|e| format!("lookup for host \"{host}\": {}", plain(&e)))?;
+    let mut found: Vec<SocketAddr> = found.collect();
+    if host.parse::<IpAddr>().is_err() {
+        found.retain(|address| !is_own(address));
+        if found.is_empty() {
+            return Err("no other server has that name".to_owned());
+        }
+        let start = (random % found.len() as u64) as usize;
+        found.rotate_left(start);
+    }
+    let mut failure = String::new();
+    for address in found {
+        match TcpStream::connect_timeout(&address, timeout) {
+            Ok(stream) => {
+                stream.set_nonblocking(true).map_err(|e| e.to_string())?;
+                return Ok((stream, address));
+            }
+            Err(e) => failure = format!("dial tcp {address}: {}", failed(&e)),
+        }
+    }
+    Err(failure)
+}
+
+/// Whether a failed attempt is logged as an error rather than at debug level. `again` marks a reconnect.
+pub fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
+    let every = if again { options.reconnect_error_reports } else { options.connect_error_reports };
+    attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
+}
+
+/// Returns the host and port to announce for a listener: `advertise` if set, else the configured host, or one of
+/// the machine's addresses if it listens on all of them.
+///
+/// # Errors
+/// `advertise` is not a valid address; the text names `option`.
+pub fn advertised(
+    option: &str,
+    advertise: &str,
+    host: &str,
+    address: SocketAddr,
+) -> Result<(String, i64), String> {
+    if !advertise.is_empty() {
+        return parse_host_port(advertise, address.port()).map_err(|e| {
+            format!("Error setting INFO with {option}.Advertise value of {advertise}, err={e}")
+        });
+    }
+    let all = address.ip().is_unspecified().then(interface_addresses);
+    let reachable = all.into_iter().flatten().find(|ip| !ip.is_loopback());
+    Ok((reachable.map_or_else(|| host.to_owned(), |ip| ip.to_string()), address.port().into()))
+}
+
+fn failed(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
+        _ => format!("connect: {}", crate::base::process::errno::error_text(error)),
+    }
+}
+
+fn plain(error: &io::Error) -> String {
+    let text = error.to_string();
+    let text = text.rsplit(": ").next().unwrap_or_default();
+    if text == "Name or service not known" { "no such host".to_owned() } else { text.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_looked_up_and_the_own_addresses_are_left_out() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let at = listener.local_addr().unwrap();
+        let reached = |host: &str, random, is_own: bool| {
+            let address = format!("{host}:{}", at.port());
+            dial(&address, random, DIAL_TIMEOUT, |_| is_own).map(|(_, address)| address)
+        };
+        // Wherever the turn begins, all addresses of the name are tried.
+        for random in 0..4 {
+            assert_eq!(reached("localhost", random, false), Ok(at));
+        }
+        assert_eq!(reached("localhost", 0, true), Err("no other server has that name".to_owned()));
+        assert_eq!(reached("127.0.0.1", 0, true), Ok(at), "an address is taken as it is");
+        assert!(
+            dial("localhost", 0, DIAL_TIMEOUT, |_| false).unwrap_err().contains("missing port")
+        );
+    }
+}

@@ -1,0 +1,667 @@
+//! One gateway connection on its reactor.
+//!
+//! On an outbound connection, the other cluster sends its interest, which is added to the accounts' sublists, and
+//! this server sends messages. On an inbound one, this server sends its cluster's interest ([`GatewayInterestEncoder`]) and
+//! receives messages.
+
+use super::manager::{DialedGateway, Gateways, ReplyRoute};
+use crate::base::closed::ClosedState;
+use crate::base::config::url::Url;
+use crate::base::identity::name_hash;
+use crate::base::logging::Level;
+use crate::connections::links::interest::InterestSender;
+use crate::connections::links::interest::subscribed;
+use crate::connections::links::remote::RemoteInterest;
+use crate::connections::links::route::connection::{shown_subject, tail_of};
+use crate::connections::links::route::manager::TRACES_SINCE;
+use crate::connections::links::state::TIMER_TLS;
+use crate::connections::links::state::{
+    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
+};
+use crate::connections::links::tls::certificate_decides;
+use crate::connections::links::traced::may_be_traced;
+use crate::connections::server::ServerConnections;
+use crate::core::account::TrafficBatch;
+use crate::core::auth::login::Login;
+use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::core::peers::LinkLimits;
+use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::link::{Link, Shown};
+use cluster::links::Reason;
+use cluster::links::gateways::handshake::{validate_connect, validate_info};
+use cluster::links::gateways::interest::{ALL_INTEREST_BEGINS, ALL_INTEREST_ENDS};
+use cluster::links::gateways::interest::{ANNOUNCES_GATEWAY, GatewayInterestEncoder};
+use cluster::links::gateways::optimistic::Refusals;
+use cluster::links::gateways::replies::HASH_LENGTH;
+use data_encoding::BASE64;
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
+use parser::encode;
+use parser::line::link_control_line_limit;
+use parser::link::Interest;
+use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use smallvec::SmallVec;
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most unknown accounts for which one peer is sent `A-`.
+const MAX_REFUSED: usize = 4096;
+
+/// A placeholder for all subscriptions that a cluster in optimistic mode may have. Gateways send no origin, so it
+/// cannot collide with a real subscription.
+const ANYTHING: Interest<'static> = Interest {
+    origin: b"*",
+    account: b"",
+    subject: b">",
+    queue: None,
+    weight: 1,
+    verb: "RS+",
+    arg: b"",
+};
+
+/// Longest time between two pings.
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
+
+/// The state machine of one inbound or outbound gateway connection.
+pub struct Gateway {
+    link_state: LinkState,
+    gateways: Arc<Gateways>,
+    dialed: Option<Box<DialedGateway>>,
+    parser: Parser,
+    rules: Rules,
+    /// The peer's CONNECT, while its password is being checked.
+    connecting: Option<Box<PeerConnect>>,
+    login: Login,
+    /// The cluster name of an inbound peer, once its CONNECT is accepted.
+    name: String,
+    interest: RemoteInterest,
+    traffic: AccountTraffic,
+    /// Sends this cluster's interest; inbound connections only.
+    told: Option<(GatewayInterestEncoder, InterestSender)>,
+    /// The gateway URLs of this cluster that were last sent to the peer.
+    advertised_urls: Vec<String>,
+    /// Accounts for which the peer was sent `A-` (no interest).
+    refused: HashSet<Box<[u8]>>,
+}
+
+impl Gateway {
+    /// A connection that was accepted, or dialed.
+    pub fn new(
+        server: Arc<ServerConnections>,
+        gateways: Arc<Gateways>,
+        reactor: usize,
+        peer: SocketAddr,
+        dialed: Option<Box<DialedGateway>>,
+        io: &mut Io<'_>,
+    ) -> Gateway {
+        let options = server.options();
+        let pings = (options.ping_interval.min(PING_INTERVAL_MAX), options.ping_max);
+        let line = u32::try_from(options.max_control_line).unwrap_or(0);
+        let rules = Rules {
+            connect_pending: dialed.is_none(),
+            ..Rules::new(LinkKind::Gateway, link_control_line_limit(line))
+        };
+        let mut gateway = Gateway {
+            link_state: LinkState::new(server, reactor, peer, Kind::Gateway, pings),
+            gateways,
+            dialed,
+            parser: Parser::new(),
+            rules,
+            connecting: None,
+            login: Login::new(String::new()),
+            name: String::new(),
+            interest: RemoteInterest::default(),
+            traffic: AccountTraffic::default(),
+            told: None,
+            advertised_urls: Vec::new(),
+            refused: HashSet::new(),
+        };
+        gateway
+            .link_state
+            .limit_handshake(io, gateway.dialed.is_none().then_some(options.gateway.auth_timeout));
+        let (tls, name) = match &gateway.dialed {
+            Some(dialed) => (dialed.tls.clone(), Some(dialed.dial.endpoint.address.clone())),
+            None => (gateway.gateways.tls().own.clone(), None),
+        };
+        match tls {
+            Some(tls) => gateway.link_state.start_tls(io, tls, name.as_deref()),
+            None => gateway.open(io),
+        }
+        gateway
+    }
+
+    /// Continues after a completed TLS handshake.
+    pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
+        if self.link_state.tls_ended(io, session) {
+            self.open(io);
+        }
+    }
+
+    /// Starts the protocol: the accepting side sends its INFO first.
+    fn open(&mut self, io: &mut Io<'_>) {
+        match &self.dialed {
+            Some(dialed) => {
+                let name = &dialed.dial.name;
+                let text = format_args!("Creating outbound gateway connection to \"{name}\"");
+                self.link_state.log(Level::Notice, text);
+            }
+            None => {
+                self.link_state
+                    .log(Level::Notice, format_args!("Processing inbound gateway connection"));
+                self.say_info(io);
+            }
+        }
+    }
+
+    fn say_info(&mut self, io: &mut Io<'_>) {
+        let info = self.gateways.own_info(&self.link_state.server);
+        link::encode::info_line(io.reply(), &info.encode());
+        self.advertised_urls = info.gateway_urls;
+    }
+
+    /// Sends a new INFO to an inbound peer if this cluster's gateway URLs have changed.
+    pub fn peers_changed(&mut self, io: &mut Io<'_>) {
+        if self.told.is_some()
+            && self.advertised_urls != self.gateways.own_info(&self.link_state.server).gateway_urls
+        {
+            self.say_info(io);
+        }
+    }
+
+    /// After a reload, closes the connection if the peer's key is no longer pinned.
+    pub fn reloaded(&mut self, io: &mut Io<'_>) {
+        let tls = self.gateways.tls();
+        let tls = self.dialed.as_ref().map_or(tls.own.clone(), |dialed| tls.to(&dialed.dial.name));
+        self.link_state.check_pins(io, tls);
+    }
+
+    /// Closes the connection if the peer has the name of a server of this cluster.
+    fn has_duplicate_name(&mut self, io: &mut Io<'_>, info: &Info) -> bool {
+        let (server, name) = (&self.link_state.server, &info.server_name);
+        let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
+        let is_taken = !name.is_empty()
+            && (server.info().server_name == *name
+                || peers.iter().any(|peer| peer.server_name == *name));
+        if is_taken {
+            self.link_state
+                .log(Level::Error, format_args!("Remote server has a duplicate name: {name:?}"));
+            self.link_state.close(io, ClosedState::DuplicateServerName);
+        }
+        is_taken
+    }
+
+    fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
+        let link_state = &self.link_state;
+        Arc::new(Link {
+            limits: LinkLimits::new(&link_state.server),
+            kind: Kind::Gateway,
+            id: link_state.id,
+            reactor: link_state.reactor,
+            egress: io.egress().clone(),
+            headers: info.headers && link_state.server.info().headers,
+            traces: info.proto >= TRACES_SINCE,
+            one_account: false,
+            takes_origins: false,
+            hub: false,
+            cluster: Box::default(),
+            filter: Filter::default(),
+            name_hash: name_hash(&info.gateway, HASH_LENGTH),
+            peer: None,
+            responses: None,
+            reply_prefix: if info.gateway_nrp {
+                self.gateways.reply_prefix[..].into()
+            } else {
+                Box::default()
+            },
+            shown: Shown {
+                accepted: self.dialed.is_none(),
+                cluster: info.gateway.clone(),
+                tls: link_state.secured.clone(),
+                ..Shown::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
+            },
+        })
+    }
+
+    // ---- outbound connections ----
+
+    fn dialed_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        if info.gateway_cmd == ANNOUNCES_GATEWAY {
+            self.gateways.told_of(info, false);
+            return;
+        }
+        if info.gateway_cmd != 0 {
+            return self.switch_account(io, info);
+        }
+        let Some(dialed) = &self.dialed else { return };
+        let server = self.link_state.server.clone();
+        if self.link_state.link.is_some() {
+            if self.gateways.told_of(info, true) {
+                self.notify_cluster();
+            }
+            return;
+        }
+        let (name, own) = (dialed.dial.name.clone(), &self.gateways.name);
+        if let Err(refusal) = validate_info(info, own, &name) {
+            if refusal.reason == Reason::WrongGateway {
+                let text = format_args!(
+                    "Failing connection to gateway {name:?}, remote gateway name is {:?}",
+                    info.gateway
+                );
+                self.link_state.log(Level::Error, text);
+            }
+            return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+        let options = server.options();
+        let configured = &options.gateway;
+        let own_user = (configured.username.clone(), configured.password.expose().to_owned());
+        let (user, pass) = dialed.dial.endpoint.user.clone().unwrap_or(own_user);
+        let connect = PeerConnect {
+            user,
+            pass,
+            tls_required: self.link_state.secured.is_some(),
+            name: server.info().server_id.clone(),
+            gateway: own.clone(),
+            ..PeerConnect::default()
+        };
+        if self.has_duplicate_name(io, info) {
+            return;
+        }
+        link::encode::connect_line(io.reply(), &connect.encode());
+        self.say_info(io);
+        let link = self.new_link(io, info);
+        if !self.gateways.connected(&name, &link) {
+            return self.link_state.close(io, ClosedState::WrongGateway);
+        }
+        if !info.gateway_iom {
+            link.filter.set(filter::Rules::Gateway(Refusals::default()));
+        }
+        self.link_state.register(io, &link);
+        self.assume_interest();
+        let id = &info.server_id;
+        let text = format_args!("Outbound gateway connection to \"{name}\" ({id}) registered");
+        self.link_state.log(Level::Notice, text);
+        self.gateways.told_of(info, true);
+        self.notify_cluster();
+    }
+
+    /// Assumes interest in all accounts that a cluster in optimistic mode has not switched to interest-only mode.
+    fn assume_interest(&mut self) {
+        let (server, Some(link)) = (&self.link_state.server, &self.link_state.link) else { return };
+        if link.filter.with_refusals(|_| ()).is_none() {
+            return;
+        }
+        for account in server.accounts() {
+            let name = account.name.as_bytes();
+            if link.filter.with_refusals(|all| all.refused_subjects(name)).flatten().is_some() {
+                self.interest.subscribe(server, link, name, &ANYTHING);
+            }
+        }
+        self.interest.flush();
+    }
+
+    /// Handles the start or the end of an account's switch to interest-only mode.
+    fn switch_account(&mut self, io: &mut Io<'_>, info: &Info) {
+        let (command, name) = (info.gateway_cmd, &info.gateway);
+        let phase = match command {
+            ALL_INTEREST_BEGINS => "start",
+            ALL_INTEREST_ENDS => "complete",
+            _ => {
+                let text = format_args!("Received unknown command {command} from gateway {name:?}");
+                return self.link_state.log(Level::Warn, text);
+            }
+        };
+        let account = BASE64.decode(info.gateway_cmd_payload.as_bytes()).unwrap_or_default();
+        if account.is_empty() {
+            let text = format!("Account absent from receive-all-subscriptions-{phase} command");
+            return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
+        }
+        if let Some(link) = &self.link_state.link {
+            link.filter.with_refusals(|all| all.switch(&account));
+        }
+        if command == ALL_INTEREST_ENDS {
+            self.interest.unsubscribe(&account, &ANYTHING);
+        }
+    }
+
+    /// Handles `RS+` or `RS-`: a change of interest or, in optimistic mode, of the subjects that the peer refuses.
+    fn change_interest(&mut self, io: &mut Io<'_>, what: &Interest<'_>, ends: bool) {
+        let Some(link) = self.link_state.link.as_ref().filter(|link| !link.shown.accepted) else {
+            let text = "Received RS+ from gateway on inbound connection";
+            self.link_state.log(Level::Error, format_args!("{text}"));
+            return self.link_state.close(io, ClosedState::ProtocolViolation);
+        };
+        let is_refusal = link.filter.with_refusals(|all| {
+            if what.queue.is_some() && !ends {
+                all.has_queue_group(what.account);
+            }
+            what.queue.is_none() && all.set_subject(what.account, what.subject, ends)
+        });
+        match (is_refusal, ends) {
+            (Some(true), _) => {}
+            (_, true) => self.interest.unsubscribe(what.account, what),
+            (_, false) => {
+                self.interest.subscribe(&self.link_state.server, link, what.account, what);
+            }
+        }
+    }
+
+    /// Sends the known gateways to the other servers of this cluster.
+    fn notify_cluster(&self) {
+        let server = &self.link_state.server;
+        if let Some(cluster) = server.cluster() {
+            cluster.announce_gateways(server, &self.gateways);
+        }
+    }
+
+    // ---- inbound connections ----
+
+    fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
+        let options = self.link_state.server.options();
+        let configured = &options.gateway;
+        let (user, password) = (&configured.username, &configured.password);
+        let known: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
+        let (tls, secured) = (configured.tls.as_ref(), self.link_state.secured.as_ref());
+        let by_certificate = certificate_decides(tls, secured, user, &known);
+        let check = self.login.begin_simple(
+            (&connect.user, &connect.pass),
+            (user, password),
+            by_certificate,
+        );
+        let matches = self.link_state.finish_check(io, check);
+        self.connecting = Some(Box::new(connect));
+        if let Some(matches) = matches {
+            self.password_checked(io, matches);
+        }
+    }
+
+    /// Continues the handshake with the result of the credentials check.
+    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
+        let Some(connect) = self.connecting.take() else { return };
+        self.login.end_simple();
+        io.resume();
+        if !matches || !connect.account.is_empty() || connect.new_account {
+            let reason = ClosedState::AuthenticationViolation;
+            return self.link_state.refuse(io, "Authorization Violation", reason);
+        }
+        let own = self.gateways.name.clone();
+        let admits = |name: &str| self.gateways.with(|engine, _| engine.admits(name));
+        if let Err(refusal) = validate_connect(&connect, &own, admits) {
+            if refusal.reason == Reason::WrongGateway {
+                self.link_state.log(
+                    Level::Error,
+                    format_args!("Rejecting connection from gateway {:?}", connect.gateway),
+                );
+            }
+            return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+        self.rules.connect_pending = false;
+        self.name = connect.gateway;
+    }
+
+    fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        if self.told.is_some() || self.name.is_empty() || self.has_duplicate_name(io, info) {
+            return;
+        }
+        let (server, name) = (self.link_state.server.clone(), self.name.clone());
+        let link = self.new_link(io, &Info { gateway: name.clone(), ..info.clone() });
+        self.link_state.register(io, &link);
+        let id = &info.server_id;
+        let text = format_args!("Inbound gateway connection from \"{name}\" ({id}) registered");
+        self.link_state.log(Level::Notice, text);
+        let interest_sender =
+            InterestSender::new(&server, self.link_state.reactor, io.egress().clone());
+        self.told = Some((GatewayInterestEncoder::new(&self.gateways.name), interest_sender));
+        self.follow_accounts(io);
+        self.peers_changed(io);
+        // Connect back to that cluster, and send it the other known gateways.
+        let there = Info { gateway: name.clone(), ..info.clone() };
+        if self.gateways.told_of(&there, false) {
+            self.notify_cluster();
+        }
+        self.gateways.with(|engine, _| engine.inbound(&name, true));
+        for other in self.gateways.gossip(&server).iter().filter(|other| other.gateway != name) {
+            link::encode::info_line(io.reply(), &other.encode());
+        }
+    }
+
+    fn follow_accounts(&mut self, io: &mut Io<'_>) {
+        let Some((encoder, interest_sender)) = &mut self.told else { return };
+        interest_sender.follow_all(
+            &self.link_state.server,
+            |_| true,
+            |account| {
+                encoder.begin(io.reply(), &BASE64.encode(account.name.as_bytes()));
+                self.refused.remove(account.name.as_bytes());
+                let (cluster, name) = (&self.name, &account.name);
+                let text = format_args!(
+                    "Gateway {cluster:?}: switching account {name:?} to Interest-Only mode complete"
+                );
+                self.link_state.log(Level::Debug, text);
+            },
+        );
+    }
+
+    // ---- both directions ----
+
+    /// Updates the interest of both sides after accounts were added or removed.
+    pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
+        self.interest.accounts_changed(&self.link_state.server);
+        self.assume_interest();
+        self.follow_accounts(io);
+    }
+
+    /// Sends pending interest changes to the peer.
+    pub fn notify(&mut self, io: &mut Io<'_>) {
+        let Some((encoder, interest_sender)) = &mut self.told else { return };
+        interest_sender.notify(io, |out, account, change, _| {
+            encoder.notify(
+                out,
+                &account.name,
+                &subscribed(change.like),
+                change.counts,
+                change.known,
+            )
+        });
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        self.link_state.close(io, reason);
+    }
+
+    /// Handles an expired timer.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_SEND_INTEREST => self.notify(io),
+            TIMER_TLS => self.link_state.tls_overdue(io),
+            TIMER_PING if self.link_state.link.is_some() => self.link_state.beat(io),
+            _ => {}
+        }
+    }
+
+    /// Parses and handles the commands in the received bytes.
+    pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+        let bytes = input.bytes();
+        if self.link_state.reason.is_some() {
+            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
+        }
+        self.link_state.on_message();
+        let (mut pos, mut more) = (0, false);
+        let mut received = TrafficBatch::default();
+        loop {
+            match self.parser.next(bytes, &mut pos, &self.rules) {
+                Ok(Some(Op::Message(message))) => {
+                    self.message(fanout, io, input, &message, &mut received);
+                    if !io.within_budget() {
+                        more = true;
+                        break;
+                    }
+                }
+                Ok(Some(op)) => self.operation(io, op),
+                Ok(None) => break,
+                Err(error) => self.link_state.parse_failed(io, &error),
+            }
+            if io.is_closing() || self.login.waits() {
+                break;
+            }
+        }
+        self.interest.flush();
+        self.link_state.count(&received, self.interest.count());
+        self.traffic.settle(Kind::Gateway);
+        let (out, elsewhere) = fanout.take_traffic();
+        let stats = &self.link_state.server.stats;
+        stats.client_traffic.add(&out);
+        stats.client_traffic.add(&elsewhere);
+        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) => self.change_interest(io, &what, false),
+            Op::Unsubscribe(what) => self.change_interest(io, &what, true),
+            Op::AccountInterest(account) | Op::NoAccountInterest(account) => {
+                let refused = matches!(op, Op::NoAccountInterest(_));
+                if let Some(link) = &self.link_state.link {
+                    link.filter.with_refusals(|all| {
+                        all.set_account(
+                            account,
+                            refused && !self.interest.has_queue_group(account),
+                        );
+                    });
+                }
+            }
+            Op::Ping => {
+                io.hand_over_others();
+                io.reply().extend_from_slice(encode::PONG);
+            }
+            Op::Pong => self.link_state.pong(),
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.link_state.log(Level::Error, format_args!("Gateway Error {text}"));
+                self.link_state.close(io, ClosedState::ParseError);
+            }
+            Op::Connect(json) => match PeerConnect::decode(json) {
+                Ok(connect) if self.rules.connect_pending => self.connect(io, connect),
+                Ok(_) => self.link_state.close(io, ClosedState::ProtocolViolation),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) if self.dialed.is_some() => self.dialed_info(io, &info),
+                Ok(info) => self.accepted_info(io, &info),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            Op::Ok | Op::Message(_) => {}
+        }
+    }
+
+    fn message(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+        message: &link::Message<'_>,
+        received: &mut TrafficBatch,
+    ) {
+        received.in_messages += 1;
+        received.in_bytes += message.payload.len() as i64;
+        let server = &self.link_state.server;
+        let Some(account) = self.interest.account(server, message.account) else {
+            if self.told.is_some()
+                && self.refused.len() < MAX_REFUSED
+                && self.refused.insert(message.account.into())
+            {
+                io.reply().extend_from_slice(&[b"A- ", message.account, b"\r\n"].concat());
+            }
+            return;
+        };
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        let (start, len) = (message.payload_start, message.payload_crlf.len());
+        let (subject, route, reply) = match shown_subject(message.reply) {
+            None => (message.subject, None, message.reply),
+            Some((reply, subject)) => (subject, Some(message.subject), reply),
+        };
+        let (reply, far_reply) =
+            account.take_far_reply(|hash| server.gateway_to(hash), reply, None);
+        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
+        let mut origin = Origin {
+            kind: Kind::Gateway,
+            id: self.link_state.id,
+            echo: true,
+            spoke: false,
+            cluster: b"",
+            queues: &queues,
+            redirected: false,
+            mapped: false,
+            identified: false,
+            client: None,
+        };
+        let mut message = Message {
+            subject,
+            route,
+            reply,
+            far_reply,
+            header_len: message.header_len as usize,
+            digits: Some(message.into()),
+            payload_crlf: message.payload_crlf,
+            tail: if plain { tail_of(input.bytes(), message) } else { None },
+        };
+        let mut share = || input.slice(start, len);
+        if message.routed_by().starts_with(b"_GR_.") {
+            match self.gateways.leads(server, message.routed_by()) {
+                ReplyRoute::Here(subject) => {
+                    message = message.routed_to(subject);
+                    origin.redirected = true;
+                }
+                ReplyRoute::There(link) => {
+                    link.send(io.stager, account, &origin, &message, &[], &mut share);
+                    return;
+                }
+                ReplyRoute::Nowhere => return,
+            }
+        }
+        if may_be_traced(&message) {
+            let (account, original) = (account.clone(), message.subject);
+            self.link_state.deliver_traced(
+                fanout,
+                io,
+                &account,
+                &origin,
+                &message,
+                original,
+                |_| true,
+                &mut share,
+            );
+        } else {
+            fanout.deliver(io.stager, account, &origin, &message, &mut share);
+        }
+        self.traffic.add(account, Kind::Gateway, message.len());
+    }
+
+    /// Decides whether to retry or close after the write deadline passed.
+    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+        let configured = self.link_state.server.options().gateway.write_timeout;
+        self.link_state.write_deadline(bytes, chunks, progress, configured)
+    }
+
+    /// Logs that a slow consumer has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        self.link_state.recovered(recovery);
+    }
+
+    /// Cleans up after the connection has closed.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some((_, interest_sender)) = self.told.take() {
+            interest_sender.end();
+            self.gateways.with(|engine, _| engine.inbound(&self.name, false));
+        }
+        io.hand_over_now();
+        self.link_state.ended(cause);
+        if let Some(dialed) = &self.dialed {
+            self.gateways.ended(&dialed.dial.name, self.link_state.id);
+        }
+    }
+}

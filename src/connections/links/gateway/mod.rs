@@ -1,0 +1,4 @@
+//! Gateways: the connections between clusters.
+
+pub mod connection;
+pub mod manager;

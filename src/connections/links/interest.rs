@@ -1,0 +1,251 @@
+//! Sending local interest to a peer.
+//!
+//! A connection follows the accounts whose interest it sends. The first change wakes it; later ones do not, until
+//! it has read them. It sends a bounded number of changes at a time and continues when the output has drained, so
+//! hundreds of thousands of subscriptions neither fill the output queue nor block the reactor.
+//!
+//! A message must not overtake earlier subscriptions, or the reply to a request would find no interest. Publishers
+//! write to the link directly, so waking the connection also raises a fence in its egress queue
+//! ([`Egress::raise_fence`]), and [`InterestSender::notify`] releases their messages after the interest. Messages pass
+//! between two batches only after they have waited for [`MAX_HELD_ROUNDS`] of them.
+
+use super::state::TIMER_SEND_INTEREST;
+use crate::connections::server::ServerConnections;
+use crate::connections::worker::Message;
+use crate::core::account::Account;
+use crate::core::account::interest::Follower;
+use crate::core::peers::LinkLimits;
+use crate::core::subscription::Subscription;
+use ::sublist::Subscription as _;
+use ::sublist::tally::Change;
+use cluster::links::interest::Subscribed;
+use eventloop::{Egress, Io};
+use parking_lot::Mutex;
+use parser::link::encode::InterestLine;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+/// The maximum number of subscriptions sent in one batch.
+const AT_A_TIME: usize = 4096;
+/// No more interest is sent while the connection has more pending output than this.
+const PENDING_BYTES: usize = 1024 * 1024;
+
+/// Retry delay when too much output is pending.
+const RESEND_MS: u64 = 5;
+/// Batches of interest that messages wait for. Beyond them, churn or a slow peer would hold messages without bound.
+const MAX_HELD_ROUNDS: u32 = 32;
+
+/// A subscription as the engines see it.
+pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
+    let (subject, queue) = (subscription.subject(), subscription.queue());
+    Subscribed { subject, queue, origin: subscription.origin() }
+}
+
+/// Whether a change announces a queue group that has several local members already.
+///
+/// A Go server that has the subject in its cache counts a new group as one member until the next update of the
+/// weight. Go peers send such an update for each member; this server merges a burst, so it sends the line twice.
+fn is_new_group(change: &Change<'_, Arc<Subscription>>) -> bool {
+    !change.known && change.counts.own > 1 && change.like.queue().is_some()
+}
+
+/// The accounts with unread interest changes for one connection.
+struct ChangedAccounts {
+    accounts: Mutex<Vec<u32>>,
+    server: Arc<ServerConnections>,
+    reactor: usize,
+    egress: Arc<Egress>,
+}
+
+impl ChangedAccounts {
+    fn add(&self, account: u32) {
+        let first = {
+            let mut accounts = self.accounts.lock();
+            // Raised under the lock, so that the reader who takes this entry also lowers the fence.
+            self.egress.raise_fence();
+            accounts.push(account);
+            accounts.len() == 1
+        };
+        if first {
+            self.resend();
+        }
+    }
+
+    fn resend(&self) {
+        if let Some(reactor) = self.server.reactors.get(self.reactor) {
+            reactor.send(Message::SendInterest(self.egress.token()));
+        }
+    }
+}
+
+/// Tracks which interest one connection has yet to send.
+pub struct InterestSender {
+    changed: Arc<ChangedAccounts>,
+    limits: LinkLimits,
+    followed: HashMap<u32, (Arc<Account>, Follower)>,
+    /// Accounts that were not read to the end.
+    unread: Vec<u32>,
+    /// Accounts whose whole interest is being resent.
+    repeated: HashSet<u32>,
+    /// Accounts whose interest has not been sent completely once.
+    initial: HashSet<u32>,
+    /// Batches sent since messages last passed the fence.
+    held_rounds: u32,
+}
+
+impl InterestSender {
+    /// Creates the state of a connection that follows no account yet.
+    pub fn new(
+        server: &Arc<ServerConnections>,
+        reactor: usize,
+        egress: Arc<Egress>,
+    ) -> InterestSender {
+        let changed =
+            ChangedAccounts { accounts: Mutex::default(), server: server.clone(), reactor, egress };
+        InterestSender {
+            changed: Arc::new(changed),
+            limits: LinkLimits::new(server),
+            followed: HashMap::new(),
+            unread: Vec::new(),
+            repeated: HashSet::new(),
+            initial: HashSet::new(),
+            held_rounds: 0,
+        }
+    }
+
+    /// Starts sending the interest of an account. Returns `false` if it is already followed.
+    pub fn follow(&mut self, account: &Arc<Account>) -> bool {
+        if !account.definition().service_exports.is_empty() {
+            // The first request must not overtake the interest in its reply.
+            account.responses(self.changed.server.random_below(u64::MAX));
+        }
+        if self.followed.contains_key(&account.id) {
+            return false;
+        }
+        let (changed, id) = (self.changed.clone(), account.id);
+        let follower = account.follow(Arc::new(move || changed.add(id)));
+        self.followed.insert(id, (account.clone(), follower));
+        self.initial.insert(id);
+        true
+    }
+
+    /// Follows those of the server's accounts that are wanted, and no others. Calls `begins` for each that is
+    /// new.
+    pub fn follow_all(
+        &mut self,
+        server: &ServerConnections,
+        wanted: impl Fn(&Account) -> bool,
+        mut begins: impl FnMut(&Account),
+    ) {
+        let stays = |account: &Arc<Account>| {
+            wanted(account)
+                && server.account(&account.name).is_some_and(|now| Arc::ptr_eq(&now, account))
+        };
+        for (_, (account, follower)) in self.followed.extract_if(|_, (account, _)| !stays(account))
+        {
+            account.unfollow(follower);
+        }
+        for account in server.accounts() {
+            if wanted(&account) && self.follow(&account) {
+                begins(&account);
+            }
+        }
+    }
+
+    /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them. `say` appends
+    /// the line for one subscription.
+    pub fn retract(
+        &mut self,
+        wanted: impl Fn(&Account) -> bool,
+        mut say: impl FnMut(&Account, &Arc<Subscription>),
+    ) {
+        for (_, (account, follower)) in self.followed.extract_if(|_, (account, _)| !wanted(account))
+        {
+            account.read_interest_again(&follower);
+            account.read_interest(&follower, usize::MAX, |change| {
+                if change.known {
+                    say(&account, change.like);
+                }
+                false
+            });
+            account.unfollow(follower);
+        }
+    }
+
+    /// Schedules all interest to be resent, for a peer that may have rejected some of it.
+    pub fn repeat(&mut self) {
+        for (id, (account, follower)) in &self.followed {
+            account.read_interest_again(follower);
+            self.repeated.insert(*id);
+            self.unread.push(*id);
+        }
+    }
+
+    /// Sends one batch of interest changes and schedules the rest. `say` appends the line for a change and returns
+    /// whether the peer now knows the subscription. Its last argument is `true` during a resend, see
+    /// [`InterestSender::repeat`].
+    pub fn notify(
+        &mut self,
+        io: &mut Io<'_>,
+        mut say: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>, bool) -> bool,
+    ) {
+        let mark = io.egress().fence_mark();
+        self.unread.append(&mut self.changed.accounts.lock());
+        let (mut out, mut more) = (Vec::new(), false);
+        while let Some(id) = self.unread.last().copied() {
+            if io.egress().pending_bytes() + out.len() > PENDING_BYTES {
+                io.arm(TIMER_SEND_INTEREST, RESEND_MS);
+                break;
+            }
+            if let Some((account, follower)) = self.followed.get(&id) {
+                let again = self.repeated.contains(&id);
+                let is_update = !self.initial.contains(&id);
+                let say = |change: Change<'_, Arc<Subscription>>| {
+                    let Subscribed { subject, queue, origin } = subscribed(change.like);
+                    let line =
+                        InterestLine { origin, account: account.name.as_bytes(), subject, queue };
+                    if !self.limits.accepts_interest(&account.name, &line) {
+                        return false;
+                    }
+                    let (start, twice) = (out.len(), is_update && is_new_group(&change));
+                    let is_known = say(&mut out, account, change, again);
+                    if twice {
+                        out.extend_from_within(start..);
+                    }
+                    is_known
+                };
+                more = account.read_interest(follower, AT_A_TIME, say);
+                if more {
+                    // Other connections have their turn first.
+                    break;
+                }
+                self.repeated.remove(&id);
+                self.initial.remove(&id);
+            }
+            self.unread.pop();
+        }
+        if !self.unread.is_empty() && self.held_rounds < MAX_HELD_ROUNDS {
+            // The connection's own output is not fenced.
+            self.held_rounds += 1;
+            io.reply().append(&mut out);
+            io.hand_over_now();
+            if more {
+                self.changed.resend();
+            }
+            return;
+        }
+        self.held_rounds = 0;
+        // Output that this connection staged earlier in this turn goes first.
+        io.hand_over_now();
+        if io.egress().pass_fence(out, mark, io.now) || more {
+            self.changed.resend();
+        }
+    }
+
+    /// Stops following all accounts.
+    pub fn end(self) {
+        for (account, follower) in self.followed.into_values() {
+            account.unfollow(follower);
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! The accepting side of a leafnode connection, which authenticates the peer.
+
+use super::*;
+use crate::base::tls::dn::DistinguishedName;
+use crate::core::server::Notice;
+
+/// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
+const MAX_EARLY_INFOS: u8 = 8;
+
+impl Leaf {
+    /// Handles an INFO from an accepted peer, which asks for compression.
+    pub(super) fn accepted_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        if self.stage == Stage::AwaitsConnect {
+            self.early_infos = self.early_infos.saturating_add(1);
+            if self.early_infos > MAX_EARLY_INFOS {
+                let text = "Authorization Violation";
+                return self.link_state.refuse(io, text, ClosedState::ProtocolViolation);
+            }
+        }
+        // Only the first one counts.
+        if self.stage != Stage::AwaitsConnect || self.info.is_some() {
+            if self.stage == Stage::AwaitsConnect
+                && (info.connect_info || !info.remote_account.is_empty())
+            {
+                let text = "Authorization Violation";
+                self.link_state.refuse(io, text, ClosedState::ProtocolViolation);
+            }
+            return;
+        }
+        self.info = Some(Box::default());
+        match self.configured_compression().negotiate(&info.compression) {
+            Ok(committed) if committed.compresses() => {
+                self.compress(io, committed);
+                let mut own = self.own_info();
+                own.nonce = self.login.nonce().to_owned();
+                own.compression = committed.name().to_owned();
+                self.send_info(io, &own);
+            }
+            Ok(_) => {}
+            Err(text) => self.link_state.refuse(io, &text, ClosedState::ProtocolViolation),
+        }
+    }
+
+    /// Handles the peer's CONNECT and starts authentication.
+    pub(super) fn connect(&mut self, io: &mut Io<'_>, connect: LeafConnect) {
+        if self.stage != Stage::AwaitsConnect || self.connect.is_some() {
+            return self.link_state.close(io, ClosedState::ProtocolViolation);
+        }
+        self.shared.update_details(|details| {
+            details.name = connect.name.as_str().into();
+            details.version = connect.version.as_str().into();
+            details.user.clone_from(&connect.user);
+        });
+        let o = &mut self.login.options;
+        o.user.clone_from(&connect.user);
+        o.pass.clone_from(&connect.pass);
+        o.auth_token.clone_from(&connect.auth_token);
+        o.nkey.clone_from(&connect.nkey);
+        o.sig.clone_from(&connect.sig);
+        o.name = connect.name.as_str().into();
+        o.version = connect.version.as_str().into();
+        o.proxy_sig.clone_from(&connect.proxy_sig);
+        let server = self.link_state.server.clone();
+        if server.authenticator().operators().is_some() {
+            o.jwt.clone_from(&connect.jwt);
+        }
+        self.connect = Some(Box::new(connect));
+        let options = server.options();
+        let own = &options.leafnode;
+        let account = |name: &str| server.account_or_global(Some(name).filter(|n| !n.is_empty()));
+        let vouched = match server.authenticator().vouched_for(&self.login) {
+            Ok(key) => key,
+            Err(denial) => return self.denied_because(io, &denial),
+        };
+        if let Some(key) = &vouched {
+            self.shared.set_proxy_key(key);
+        }
+        let o = &self.login.options;
+        let is_own = !own.username.is_empty() || !own.nkey.is_empty();
+        if is_own && own.proxy_required && vouched.is_none() {
+            return self.denied_because(io, &Denial::proxy_required());
+        }
+        if !own.username.is_empty() {
+            let found =
+                (own.username == o.user).then(|| (own.password.clone(), account(&own.account)));
+            return self.check(io, found);
+        }
+        if !own.nkey.is_empty() {
+            let signed = o.nkey == own.nkey
+                && verify_signature(&own.nkey, self.login.nonce(), &o.sig).is_ok();
+            return if signed {
+                self.granted(io, account(&own.account), None)
+            } else {
+                self.denied(io)
+            };
+        }
+        if !own.users.is_empty() {
+            let by_certificate = own.tls.as_ref().is_some_and(|tls| tls.verify_and_map);
+            let user = if by_certificate {
+                let peer = self.shared.tls().and_then(|tls| tls.peer.as_ref());
+                let names = peer.into_iter().flat_map(|peer| peer.candidates());
+                let named = |candidate: Candidate<'_>| match candidate {
+                    Candidate::Email(name)
+                    | Candidate::Dns(name)
+                    | Candidate::Uri(name)
+                    | Candidate::Subject(name) => own.users.iter().find(|u| u.username == name),
+                    Candidate::Name(name) => own.users.iter().find(|user| {
+                        DistinguishedName::parse(&user.username)
+                            .is_some_and(|own| own.equals_in_any_order(name))
+                    }),
+                };
+                names.filter_map(named).next()
+            } else {
+                own.users.iter().find(|user| user.username == o.user)
+            };
+            if user.is_some_and(|user| user.proxy_required || own.proxy_required)
+                && vouched.is_none()
+            {
+                return self.denied_because(io, &Denial::proxy_required());
+            }
+            let found = user.map(|user| {
+                (user.password.clone(), account(user.account.as_deref().unwrap_or_default()))
+            });
+            return match found {
+                Some((_, account)) if by_certificate => self.granted(io, account, None),
+                found => self.check(io, found),
+            };
+        }
+        let step = self.login.begin(&self.shared, LoginTrigger::FirstConnect);
+        self.resume(io, step);
+    }
+
+    /// Lets the peer into the account if its password is the right one.
+    pub(super) fn check(&mut self, io: &mut Io<'_>, found: Option<(Secret, Arc<Account>)>) {
+        let Some((configured, account)) = found else { return self.denied(io) };
+        match password::check(&configured, &self.login.options.pass) {
+            Check::Done(true) => self.granted(io, account, None),
+            Check::Done(false) => self.denied(io),
+            Check::Slow(hashed) => {
+                self.checking = Some(account);
+                io.pause();
+                self.link_state.server.hash_pool.check(self.shared.clone(), hashed);
+            }
+        }
+    }
+
+    /// Resumes the login with the result of the password check.
+    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
+        if let Some(account) = self.checking.take() {
+            io.resume();
+            return if matches { self.granted(io, account, None) } else { self.denied(io) };
+        }
+        if let Some(step) = self.login.password_checked(&self.shared, matches) {
+            io.resume();
+            self.resume(io, step);
+        }
+    }
+
+    /// Resumes the login with the fetched account, or the error of the fetch.
+    pub fn account_fetched(&mut self, io: &mut Io<'_>, fetched: Fetched) {
+        if let Some(step) = self.login.account_fetched(&self.shared, fetched) {
+            io.resume();
+            self.resume(io, step);
+        }
+    }
+
+    /// Resumes the login after the auth callout responded or timed out.
+    pub fn callout_replied(&mut self, io: &mut Io<'_>, outcome: Outcome) {
+        if let Some(step) = self.login.callout_replied(&self.shared, outcome) {
+            io.resume();
+            self.resume(io, step);
+        }
+    }
+
+    pub(super) fn resume(&mut self, io: &mut Io<'_>, step: Step) {
+        match step {
+            Step::Waits => io.pause(),
+            Step::Granted(_, user) => {
+                let server = &self.link_state.server;
+                let account = match &user {
+                    Some(user) => user.account.clone(),
+                    None => {
+                        let options = server.options();
+                        let name = &options.leafnode.account;
+                        server
+                            .account_or_global(Some(name.as_str()).filter(|name| !name.is_empty()))
+                    }
+                };
+                self.granted(io, account, user.as_deref());
+            }
+            Step::Refused(denial, _) | Step::RefusedByService(denial, _) => {
+                self.denied_because(io, &denial);
+            }
+        }
+    }
+
+    pub(super) fn denied(&mut self, io: &mut Io<'_>) {
+        self.denied_because(io, &Denial::plain());
+    }
+
+    pub(super) fn denied_because(&mut self, io: &mut Io<'_>, denial: &Denial) {
+        for text in denial.debug.iter().chain(&denial.error) {
+            self.link_state.log(Level::Debug, format_args!("{text}"));
+        }
+        let who = self.login.who();
+        self.link_state.log(Level::Error, format_args!("authentication error{who}"));
+        encode::error_line(io.reply(), b"Authorization Violation");
+        let server = &self.link_state.server;
+        if let Some(events) = server.events() {
+            let account = server.global_account();
+            events.refused(&self.shared, account, denial.reason);
+        }
+        self.link_state.close(io, denial.reason);
+    }
+
+    /// After successful authentication, validates the rest of the CONNECT and binds the peer to the account.
+    pub(super) fn granted(&mut self, io: &mut Io<'_>, account: Arc<Account>, user: Option<&User>) {
+        let permissions = user.and_then(|user| user.permissions.clone());
+        let Some(connect) = self.connect.take() else {
+            // The peer was already logged in. If its account or permissions changed, it must reconnect.
+            let rights =
+                |of: &Option<Arc<Permissions>>| of.as_ref().map(|p| p.configured().clone());
+            let same = rights(&permissions) == rights(&self.permissions)
+                && self.in_use.as_ref().is_some_and(|in_use| in_use.account.id == account.id);
+            if !same {
+                self.link_state.close(io, ClosedState::ClientClosed);
+            }
+            return;
+        };
+        self.permissions.clone_from(&permissions);
+        if let Some(time) = user.and_then(|user| user.token.as_ref()?.valid_for) {
+            io.arm(TIMER_EXPIRY, millis(time));
+        }
+        let server = self.link_state.server.clone();
+        let options = server.options();
+        if !connect.account.is_empty() || connect.new_account {
+            return self.denied(io);
+        }
+        if let Err(refusal) =
+            validate_connect(&connect, &named_cluster(&server), &options.leafnode.min_version)
+        {
+            return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
+        }
+        if !account.takes_leafnode() {
+            let text = "maximum account active connections exceeded";
+            return self.link_state.refuse(io, text, ClosedState::MaxAccountConnectionsExceeded);
+        }
+        if self.compression.1.is_none() {
+            let unknown = Mode::NotSupported;
+            let knows = self.configured_compression() != unknown
+                && !["", unknown.name()].contains(&&*connect.compress_mode);
+            self.compression.1 = Some(if knows { Mode::Off } else { unknown });
+        }
+        let configured = permissions.as_ref().map(|permissions| permissions.configured());
+        let publish = lists(configured.and_then(|c| c.publish.as_ref()), true);
+        let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
+        let welcome = Info {
+            connect_info: true,
+            max_payload: max_payload(&server, &account, &self.login),
+            remote_account: account.name.clone(),
+            acc_is_sys: server.is_system_account(&account),
+            export: publish.clone(),
+            import: subscribe.clone(),
+            ..self.own_info()
+        };
+        self.send_info(io, &welcome);
+        let mut rules =
+            rules::Rules::of_acceptor(publish.as_ref(), subscribe.as_ref(), &connect.deny_pub);
+        if options.read_permissions {
+            rules.restrict_mqtt();
+        }
+        let responses = permissions.filter(|permissions| permissions.responses().is_some());
+        let bound = Bound {
+            rules,
+            responses,
+            hub: !connect.is_hub,
+            isolated: connect.isolate || options.leafnode.isolate_interest,
+            headers: connect.headers && server.info().headers,
+            protocol: connect.protocol,
+            cluster: connect.cluster.clone(),
+            server_id: connect.server_id.clone(),
+            server_name: connect.name.clone(),
+            remote_account: connect.remote_account.clone(),
+            account,
+        };
+        self.rules.connect_pending = false;
+        if self.bind(io, bound, &connect.domain) {
+            self.replace_others();
+        }
+    }
+
+    /// Closes older connections of the same leafnode after it has reconnected.
+    pub(super) fn replace_others(&self) {
+        let Some(own) = &self.link_state.link else { return };
+        let server = &self.link_state.server;
+        let is_same = |other: &Arc<Link>| {
+            let (own, other) = (&own.shown, &other.shown);
+            other.accepted
+                && !other.remote_account.is_empty()
+                && (&own.server_name, &own.account, &own.remote_account)
+                    == (&other.server_name, &other.account, &other.remote_account)
+        };
+        for other in server.links.of_kind(Kind::Leaf) {
+            if other.id < own.id && other.cluster == own.cluster && is_same(&other) {
+                let text = "Duplicate Remote LeafNode Connection";
+                self.link_state
+                    .log(Level::Warn, format_args!("Replacing connection from same server"));
+                if let Some(reactor) = server.reactors.get(other.reactor) {
+                    let reason = ClosedState::DuplicateRemoteLeafnodeConnection;
+                    reactor.send(worker::Message::Notice(
+                        other.egress.token(),
+                        Notice::Expel(reason, text),
+                    ));
+                }
+            }
+        }
+    }
+}

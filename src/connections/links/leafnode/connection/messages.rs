@@ -1,0 +1,199 @@
+//! Subscriptions and messages received from a leafnode peer.
+
+use super::*;
+use crate::connections::links::gateway::manager::ReplyRoute;
+use crate::core::delivery::OwnedMessage;
+use cluster::links::gateways::replies::routed_reply;
+use parser::compat::quote::quote;
+
+impl Leaf {
+    pub(super) fn subscribe(&mut self, io: &mut Io<'_>, what: &Interest<'_>) {
+        let Some(in_use) = &self.in_use else {
+            return self.link_state.refuse(
+                io,
+                "Authorization Violation",
+                ClosedState::ProtocolViolation,
+            );
+        };
+        if *what.subject == *in_use.mark {
+            // Our own loop detection subject came back: messages would circulate forever.
+            let text = loop_text(&in_use.account.name);
+            self.delay = Some(Delay::LOOP);
+            return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
+        }
+        let allowed = subject_has_wildcard(what.subject)
+            || in_use.rules.out.allow_interest(what.subject, what.queue);
+        if !allowed {
+            if in_use.link.hub && !rules::is_mqtt(what.subject) {
+                let subject = String::from_utf8_lossy(what.subject).into_owned();
+                self.link_state.log(
+                    Level::Error,
+                    format_args!(
+                        "Subscription Violation on \"{subject}\" - Check other side configuration"
+                    ),
+                );
+                let text = format!("Permissions Violation for Subscription to \"{subject}\"");
+                self.delay = Some(Delay::PERMISSIONS);
+                self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
+            }
+            return;
+        }
+        let max = in_use.max_subscriptions;
+        let cluster = &in_use.origin;
+        let is_new = self.interest.weight(what.subject, what.queue, cluster) == 0;
+        if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
+            let text = "maximum subscriptions exceeded";
+            self.link_state.log(Level::Error, format_args!("{text}"));
+            return encode::error_line(io.reply(), text.as_bytes());
+        }
+        let what = Interest { origin: &in_use.origin, ..*what };
+        let account = in_use.account.name.as_bytes();
+        self.interest.subscribe(&self.link_state.server, &in_use.link, account, &what);
+    }
+
+    pub(super) fn message(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+        message: &link::Message<'_>,
+        received: &mut TrafficBatch,
+    ) {
+        received.in_messages += 1;
+        received.in_bytes += message.payload.len() as i64;
+        let Some(in_use) = &self.in_use else { return };
+        self.interest.flush();
+        // The hub has already checked a routed reply under its original subject.
+        let is_trusted = in_use.link.is_dialed_hub();
+        let is_routed_reply = is_trusted && routed_reply(message.subject).is_some();
+        if !is_routed_reply && !in_use.rules.taken.allow_message(message.subject) {
+            let responses = in_use.link.responses.as_ref();
+            if !responses.is_some_and(|a| a.lock().takes_reply(message.subject, Instant::now())) {
+                if in_use.link.hub && !rules::is_mqtt(message.subject) {
+                    let subject = String::from_utf8_lossy(message.subject).into_owned();
+                    self.link_state.log(
+                        Level::Error,
+                        format_args!(
+                            "Publish Violation on \"{subject}\" - Check other side configuration"
+                        ),
+                    );
+                    let text = format!("Permissions Violation for Publish to \"{subject}\"");
+                    self.delay = Some(Delay::PERMISSIONS);
+                    self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
+                }
+                return;
+            }
+        }
+        let (subject, route, reply) = match shown_subject(message.reply) {
+            None => (message.subject, None, message.reply),
+            Some((reply, subject)) => (subject, Some(message.subject), reply),
+        };
+        let server = &self.link_state.server;
+        let from = Some(&in_use.link);
+        // A remembered route diverts whatever is published on the reply subject, so a spoke needs all rights to it.
+        let is_foreign = |subject: &[u8]| {
+            !in_use.rules.taken.allow_message(subject) || !in_use.rules.out.allow_message(subject)
+        };
+        let (reply, far_reply) = match routed_reply(reply) {
+            Some(way) if !is_trusted && is_foreign(way.subject) => (way.subject, None),
+            _ => in_use.account.take_far_reply(|hash| server.gateway_to(hash), reply, from),
+        };
+        let mut mapped = Vec::new();
+        let change = match &in_use.mappings {
+            Some(mappings) if route.is_none() => {
+                mappings.map_into(subject, || fanout.random_bits(), &mut mapped)
+            }
+            _ => Mapped::Unchanged,
+        };
+        let is_mapped = !matches!(change, Mapped::Unchanged);
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        let mut origin = Origin {
+            kind: Kind::Leaf,
+            id: self.link_state.id,
+            echo: true,
+            spoke: !in_use.link.hub,
+            cluster: &in_use.link.cluster,
+            queues: &queues,
+            redirected: false,
+            mapped: is_mapped,
+            identified: false,
+            client: Some(&self.shared),
+        };
+        let (start, len) = (message.payload_start, message.payload_crlf.len());
+        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
+        let mut message = Message {
+            subject: if is_mapped { &mapped } else { subject },
+            route,
+            reply,
+            far_reply,
+            header_len: message.header_len as usize,
+            digits: Some(message.into()),
+            payload_crlf: message.payload_crlf,
+            tail: if plain { tail_of(input.bytes(), message) } else { None },
+        };
+        let check = |of: &Permissions| requests::check_request(of, in_use.checks_reads, &message);
+        let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
+            Ok(confined) => confined,
+            Err(refusal) => {
+                // The link stays: its server cannot know this rule, and has other clients too.
+                server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
+                let (quoted, text) = (quote(subject), &refusal.text);
+                let line = format_args!("Publish Violation - Subject {quoted}: {text}");
+                self.shared.error_about(subject, line);
+                let (header, body) = refusal.reply(in_use.link.headers);
+                let owned = OwnedMessage::new(header.as_bytes(), body.as_bytes());
+                let error = owned.message(far_reply.unwrap_or(reply), b"");
+                let mut share = || owned.payload();
+                in_use.link.send(io.stager, &in_use.account, &origin, &error, &[], &mut share);
+                return;
+            }
+        };
+        if let Some(confined) = &confined {
+            message = Message { far_reply, ..confined.instead_of(&message) };
+        }
+        let mut share =
+            || confined.as_ref().map_or_else(|| input.slice(start, len), OwnedMessage::payload);
+        if let Some(gateways) = server.gateways()
+            && let Some(way) = routed_reply(message.routed_by())
+        {
+            // A reply to a request from another cluster, or from another server of this one.
+            match gateways.leads(server, message.routed_by()) {
+                ReplyRoute::Here(subject) => {
+                    message = message.routed_to(subject);
+                    origin.redirected = true;
+                }
+                ReplyRoute::There(link) => {
+                    link.send(io.stager, &in_use.account, &origin, &message, &[], &mut share);
+                    return;
+                }
+                ReplyRoute::Nowhere => {
+                    if let Some(link) = gateways.to_cluster(way.cluster) {
+                        link.send(io.stager, &in_use.account, &origin, &message, &[], &mut share);
+                    }
+                    return;
+                }
+            }
+        }
+        if route.is_some() && !in_use.rules.taken.allow_message(subject) {
+            let account = &in_use.account;
+            fanout
+                .deliver_with_forbidden_subject(io.stager, account, &origin, &message, &mut share);
+        } else if may_be_traced(&message) {
+            // The peer's publish permissions apply to the trace destination.
+            let may_publish = |to: &[u8]| in_use.rules.taken.allow_message(to);
+            self.link_state.deliver_traced(
+                fanout,
+                io,
+                &in_use.account,
+                &origin,
+                &message,
+                subject,
+                may_publish,
+                &mut share,
+            );
+        } else {
+            fanout.deliver(io.stager, &in_use.account, &origin, &message, &mut share);
+        }
+        self.traffic.add(&in_use.account, Kind::Leaf, message.len());
+    }
+}

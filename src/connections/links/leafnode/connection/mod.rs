@@ -1,0 +1,837 @@
+//! One leafnode connection on its reactor.
+//!
+//! The accepting side authenticates the peer like a client, trying the leafnode block's own credentials first, and
+//! binds it to an account. The dialing side is bound to an account by its configuration. After that both sides
+//! behave alike: they add the peer's subscriptions to the account ([`RemoteInterest`]), send it the local interest
+//! ([`LeafInterestEncoder`]), and handle its messages like a client's.
+
+mod inbound;
+mod messages;
+mod reload;
+mod requests;
+mod solicit;
+
+use super::manager::{DialedLeaf, Leafnodes};
+use crate::base::closed::ClosedState;
+use crate::base::config::options::auth::{ConnectionType, SubjectPermission};
+use crate::base::config::options::compression::CompressionOptions;
+use crate::base::config::secret::Secret;
+use crate::base::info::{API_LEVEL, GIT_COMMIT, RUNTIME, VERSION};
+use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
+use crate::base::tls::TlsState;
+use crate::base::tls::peer::Candidate;
+use crate::connections::client::changes::{Verdict, validate};
+use crate::connections::client::login::limits_of;
+use crate::connections::links::interest::InterestSender;
+use crate::connections::links::interest::subscribed;
+use crate::connections::links::remote::RemoteInterest;
+use crate::connections::links::route::connection::{shown_subject, tail_of};
+use crate::connections::links::route::manager::{TRACES_SINCE, mode, thresholds};
+use crate::connections::links::state::{
+    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
+    login_time, millis,
+};
+use crate::connections::links::state::{HANDSHAKE, TIMER_TLS};
+use crate::connections::links::tls::LinkTls;
+use crate::connections::links::traced::may_be_traced;
+use crate::connections::server::HubEvent;
+use crate::connections::server::ServerConnections;
+use crate::connections::websocket::close_code;
+use crate::connections::websocket::dial::{Dialing, Request};
+use crate::connections::websocket::frames::Framing;
+use crate::connections::worker;
+use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
+use crate::core::auth::callout::Outcome;
+use crate::core::auth::jwt_user::Fetched;
+use crate::core::auth::login::{Login, LoginTrigger, Step};
+use crate::core::auth::password::{self, Check};
+use crate::core::auth::permissions::Permissions;
+use crate::core::auth::{Denial, User, delivery_filter, verify_signature};
+use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::core::peers::ClientShared;
+use crate::core::peers::LinkLimits;
+use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::link::{Link, Shown};
+use ::sublist::Subscription as _;
+use ::sublist::subject::subject_has_wildcard;
+use cluster::links::compression::Mode;
+use cluster::links::leafnodes::UNNAMED_ORIGIN;
+use cluster::links::leafnodes::handshake::{Delay, loop_text, validate_connect, validate_info};
+use cluster::links::leafnodes::interest::LeafInterestEncoder;
+use cluster::links::leafnodes::rules;
+use data_encoding::BASE64URL_NOPAD;
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Taken};
+use parking_lot::Mutex;
+use parser::compat::json_read::SubjectLists;
+use parser::encode;
+use parser::line::link_control_line_limit;
+use parser::link::{self, Info, Interest, LeafConnect, LinkKind, Op, Parser, Rules};
+use smallvec::SmallVec;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// The timer that ends the wait for a peer which may begin with TLS.
+const TIMER_GREET: u8 = 4;
+/// The JWT of the peer's user expires.
+const TIMER_EXPIRY: u8 = 5;
+
+/// The dialed server's first INFO is overdue.
+const TIMER_INFO: u8 = 6;
+/// The default timeout for the first INFO.
+const FIRST_INFO: Duration = Duration::from_secs(1);
+
+/// The largest payload that a spoke accepts from the hub that it has dialed, in bytes. The hub is
+/// not told the spoke's own limit, and its JetStream replies can exceed any `max_payload`.
+const MAX_PAYLOAD_OF_HUB: i32 = 128 << 20;
+
+/// The progress of the handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Waiting for a TLS handshake that comes, or may come, before INFO.
+    Securing,
+    /// Waiting for the peer's CONNECT.
+    AwaitsConnect,
+    /// Waiting for the dialed server's first INFO.
+    AwaitsInfo,
+    /// Waiting for its second INFO, which is compressed.
+    AwaitsCompressed,
+    /// Waiting for the INFO that confirms the login.
+    AwaitsWelcome,
+    /// Bound to an account; messages flow.
+    Established,
+}
+
+/// The state of a connection that is bound to an account.
+struct Established {
+    link: Arc<Link>,
+    account: Arc<Account>,
+    mappings: Option<Arc<Mappings>>,
+    rules: rules::Rules,
+    encoder: LeafInterestEncoder,
+    interest_sender: InterestSender,
+    /// This server's loop detection subject for the account.
+    mark: Arc<[u8]>,
+    /// The origin cluster of the peer's subscriptions, as sent to routes.
+    origin: Box<[u8]>,
+    /// `read_permissions` applies to the peer's user.
+    checks_reads: bool,
+    /// The lower one of the account's and the user's limits; negative for none.
+    max_subscriptions: i64,
+}
+
+/// The results of the handshake, needed to bind a peer to an account.
+struct Bound {
+    account: Arc<Account>,
+    rules: rules::Rules,
+    /// The user's permissions, if they allow responses to subjects that it may not otherwise publish to.
+    responses: Option<Arc<Permissions>>,
+    hub: bool,
+    isolated: bool,
+    headers: bool,
+    protocol: i64,
+    cluster: String,
+    server_id: String,
+    server_name: String,
+    /// The account at the other end.
+    remote_account: String,
+}
+
+/// The state machine of one accepted or dialed leafnode connection.
+pub struct Leaf {
+    link_state: LinkState,
+    leafnodes: Arc<Leafnodes>,
+    dialed: Option<Box<DialedLeaf>>,
+    stage: Stage,
+    parser: Parser,
+    rules: Rules,
+    /// The connection as a client, by which services identify the requester.
+    shared: Arc<ClientShared>,
+    login: Login,
+    /// The peer's CONNECT, until it is authenticated.
+    connect: Option<Box<LeafConnect>>,
+    /// How many INFOs an accepted peer has sent before its login.
+    early_infos: u8,
+    /// The permissions of an accepted peer's user.
+    permissions: Option<Arc<Permissions>>,
+    /// The account to bind to if the pending check of a password from the leafnode block succeeds.
+    checking: Option<Arc<Account>>,
+    /// The dialed server's first INFO.
+    info: Option<Box<Info>>,
+    interest: RemoteInterest,
+    traffic: AccountTraffic,
+    in_use: Option<Box<Established>>,
+    /// The reconnect delay, if an error calls for a special one.
+    delay: Option<Delay>,
+    /// Set if the connection runs over WebSocket.
+    websocket: Option<OverWebsocket>,
+    /// This side's compression options as last seen, and the negotiated mode.
+    compression: (CompressionOptions, Option<Mode>),
+    /// A hash of the hub URLs and the payload limit that were last sent to the peer.
+    advertised_urls: u64,
+}
+
+/// A connection whose upgrade to WebSocket was accepted.
+pub struct Upgraded {
+    /// Messages may be compressed.
+    pub deflates: bool,
+    /// The result of the TLS handshake.
+    pub tls: Option<TlsState>,
+    /// The peer's address according to the PROXY header.
+    pub proxied: Option<SocketAddr>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OverWebsocket {
+    /// WebSocket messages are deflated, so the connection needs no S2 compression.
+    Deflated,
+    Plain,
+}
+
+/// Converts a user's permission to the allow and deny lists used in INFO and in the connection's rules.
+fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Option<SubjectLists> {
+    let permission = permission?;
+    let mut lists = SubjectLists {
+        allow: permission.allow.clone().unwrap_or_default(),
+        deny: permission.deny.clone(),
+    };
+    if none_is_nothing && permission.allow.as_ref().is_some_and(Vec::is_empty) {
+        lists.deny.push(">".to_owned());
+    }
+    Some(lists)
+}
+
+/// The largest payload that a leafnode of this account and user may send, in bytes.
+fn max_payload(server: &ServerConnections, account: &Account, login: &Login) -> i32 {
+    let of_account = i32::try_from(limits_of(login, account).max_payload).unwrap_or(i32::MAX);
+    let limits = [server.options().max_payload, of_account];
+    limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i32::MAX)
+}
+
+/// This server's cluster name, which none of its leafnodes may share; empty if it has none.
+fn named_cluster(server: &ServerConnections) -> String {
+    match server.cluster() {
+        Some(_) => server.info().cluster.clone(),
+        None => server.options().cluster.name.clone(),
+    }
+}
+
+/// The cluster name that this server sends as a leafnode. A server without one uses its server name.
+fn own_cluster(server: &ServerConnections) -> String {
+    let options = server.options();
+    if server.cluster().is_some() {
+        return server.info().cluster.clone();
+    }
+    let configured = &options.cluster.name;
+    if configured.is_empty() { options.server_name.clone() } else { configured.clone() }
+}
+
+impl Leaf {
+    /// A connection that was accepted, or dialed.
+    pub fn new(
+        server: Arc<ServerConnections>,
+        leafnodes: Arc<Leafnodes>,
+        reactor: usize,
+        peer: SocketAddr,
+        dialed: Option<Box<DialedLeaf>>,
+        upgraded: Option<Upgraded>,
+        io: &mut Io<'_>,
+    ) -> Leaf {
+        let options = server.options();
+        let is_websocket = upgraded.is_some()
+            || dialed.as_ref().is_some_and(|dialed| dialed.remote.websocket().is_some());
+        let own = Some(options.websocket.ping_interval).filter(|_| is_websocket);
+        let interval = own.filter(|interval| !interval.is_zero()).unwrap_or(options.ping_interval);
+        let pings = (interval, options.ping_max);
+        let websocket = is_websocket.then_some(match &upgraded {
+            Some(Upgraded { deflates: true, .. }) => OverWebsocket::Deflated,
+            _ => OverWebsocket::Plain,
+        });
+        let line = u32::try_from(options.max_control_line).unwrap_or(0);
+        let compresses = mode(&options.leafnode.compression, Mode::Auto).compresses()
+            && dialed.is_none()
+            && websocket != Some(OverWebsocket::Deflated);
+        let rules = Rules {
+            connect_pending: dialed.is_none(),
+            info_before_connect: compresses,
+            max_payload: i64::from(options.max_payload),
+            ..Rules::new(LinkKind::Leaf, link_control_line_limit(line))
+        };
+        let mut link_state = LinkState::new(server.clone(), reactor, peer, Kind::Leaf, pings);
+        if dialed.is_none() {
+            // Room for the longest CONNECT, and for what the peer sends along with it.
+            link_state.input_budget.set(rules.max_control_line.saturating_mul(2));
+        }
+        let (kind, connected_by) = if is_websocket {
+            link_state.is_over_websocket();
+            (ConnectionKind::LeafWebSocket, ConnectionType::LeafnodeWs)
+        } else {
+            (ConnectionKind::Leaf, ConnectionType::Leafnode)
+        };
+        let label = ConnectionLabel::new(kind, peer, None, link_state.id);
+        let egress = io.egress().clone();
+        let shared =
+            ClientShared::new(server.core().clone(), link_state.id, peer, egress, reactor, label);
+        if let Some(Upgraded { tls, proxied, .. }) = upgraded {
+            if let Some(tls) = tls {
+                shared.set_tls(tls.clone());
+                link_state.secured = Some(tls);
+            }
+            if let Some(address) = proxied {
+                shared.set_proxied(address);
+            }
+        }
+        let nonce = if dialed.is_none() { server.nonce() } else { String::new() };
+        let compression = dialed
+            .as_ref()
+            .map_or(&options.leafnode.compression, |d| &d.remote.options.compression);
+        let compression = (compression.clone(), None);
+        let limiter = match &dialed {
+            Some(dialed) => HANDSHAKE + dialed.remote.options.first_info_timeout,
+            None => login_time(options.leafnode.auth_timeout),
+        };
+        let mut leaf = Leaf {
+            link_state,
+            leafnodes,
+            dialed,
+            stage: Stage::Securing,
+            parser: Parser::new(),
+            rules,
+            shared: Arc::new(shared.connected_by(connected_by)),
+            login: Login::new(nonce),
+            connect: None,
+            early_infos: 0,
+            permissions: None,
+            checking: None,
+            info: None,
+            interest: RemoteInterest::default(),
+            traffic: AccountTraffic::default(),
+            in_use: None,
+            delay: None,
+            websocket,
+            compression,
+            advertised_urls: 0,
+        };
+        io.arm(TIMER_HANDSHAKE, millis(limiter));
+        if let Some(dialed) = &leaf.dialed
+            && !leaf.leafnodes.place(&dialed.remote, reactor, io.egress().token())
+        {
+            // A reload removed or changed the remote during the dial.
+            leaf.link_state.close(io, ClosedState::ClientClosed);
+            return leaf;
+        }
+        leaf.begin(io);
+        leaf
+    }
+
+    /// Starts the handshake: with TLS if that comes first, otherwise with INFO.
+    fn begin(&mut self, io: &mut Io<'_>) {
+        match &self.dialed {
+            Some(dialed) => {
+                let options = &dialed.remote.options;
+                let websocket = dialed.remote.websocket();
+                let first = options.tls.as_ref().is_some_and(|tls| tls.handshake_first);
+                if let Some(tls) = dialed.tls.clone().filter(|_| first || websocket.is_some()) {
+                    let name = dialed.endpoint.address.clone();
+                    return self.link_state.start_tls(io, tls, Some(&name));
+                }
+                self.await_info(io);
+            }
+            // The WebSocket port has its own TLS.
+            None if self.websocket.is_some() => self.greet(io),
+            None => match self.acceptor_tls() {
+                Some((tls, true, fallback)) if fallback.is_zero() => {
+                    self.link_state.start_tls(io, tls, None);
+                }
+                Some((_, true, fallback)) => io.arm(TIMER_GREET, millis(fallback)),
+                _ => self.greet(io),
+            },
+        }
+    }
+
+    /// Returns the leafnode port's TLS configuration, its `handshake_first` flag and the fallback delay.
+    fn acceptor_tls(&self) -> Option<(Arc<LinkTls>, bool, Duration)> {
+        let tls = self.leafnodes.tls().accepted.clone()?;
+        let options = self.link_state.server.options();
+        let configured = options.leafnode.tls.as_ref()?;
+        Some((tls, configured.handshake_first, configured.handshake_first_fallback))
+    }
+
+    /// Sends the first INFO, then starts TLS if it is configured and not yet established.
+    fn greet(&mut self, io: &mut Io<'_>) {
+        self.stage = Stage::AwaitsConnect;
+        let mut info = self.own_info();
+        info.nonce = self.login.nonce().to_owned();
+        if self.websocket != Some(OverWebsocket::Deflated) {
+            info.compression = self.configured_compression().name().to_owned();
+        }
+        self.send_info(io, &info);
+        if self.link_state.secured.is_none()
+            && self.websocket.is_none()
+            && let Some((tls, ..)) = self.acceptor_tls()
+        {
+            self.link_state.start_tls(io, tls, None);
+        }
+        self.link_state.log(Level::Notice, format_args!("Leafnode connection created"));
+    }
+
+    fn send_info(&mut self, io: &mut Io<'_>, info: &Info) {
+        self.advertised_urls = reload::urls_hash(info);
+        encode::info_line(io.reply(), &info.encode());
+    }
+
+    fn configured_compression(&self) -> Mode {
+        if self.websocket == Some(OverWebsocket::Deflated) {
+            return Mode::Off;
+        }
+        mode(&self.compression.0, Mode::Auto)
+    }
+
+    /// Builds the INFO that this server sends to leafnodes.
+    fn own_info(&self) -> Info {
+        let server = &self.link_state.server;
+        let (own, options) = (server.info(), server.options());
+        let Some(acceptor) = &self.leafnodes.acceptor else { return Info::default() };
+        let named = server.cluster().is_none() || !options.cluster.name.is_empty();
+        Info {
+            server_id: own.server_id.clone(),
+            server_name: own.server_name.clone(),
+            version: VERSION.to_owned(),
+            proto: crate::connections::links::route::manager::LINK_PROTOCOL,
+            git_commit: GIT_COMMIT.to_owned(),
+            go: RUNTIME.to_owned(),
+            host: acceptor.host.clone(),
+            port: acceptor.port,
+            headers: own.headers,
+            auth_required: true,
+            tls_required: self.websocket.is_none() && self.leafnodes.tls().accepted.is_some(),
+            tls_verify: options.leafnode.tls.as_ref().is_some_and(|tls| tls.verify),
+            max_payload: self.in_use.as_ref().map_or(options.max_payload, |in_use| {
+                max_payload(server, &in_use.account, &self.login)
+            }),
+            jetstream: own.jetstream,
+            ip: acceptor.url(),
+            client_id: self.link_state.id,
+            cluster: if named { own.cluster.clone() } else { String::new() },
+            domain: options.jetstream.domain.clone(),
+            api_lvl: i64::from(API_LEVEL),
+            info_on_connect: true,
+            leafnode_urls: self.leafnodes.urls(server),
+            ws_connect_urls: server.websocket_urls_of_others(),
+            ..Info::default()
+        }
+    }
+
+    /// Continues after a completed TLS handshake.
+    pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
+        if !self.link_state.tls_ended(io, session) {
+            return;
+        }
+        if let Some(state) = &self.link_state.secured {
+            self.shared.set_tls(state.clone());
+        }
+        match (self.dialed.is_some(), self.info.take()) {
+            (true, None) => self.await_info(io),
+            (true, Some(info)) => self.agree(io, *info),
+            (false, _) if self.stage == Stage::Securing => self.greet(io),
+            (false, _) => {}
+        }
+    }
+
+    // ---- both sides ----
+
+    /// Servers of one domain that share the system account form one JetStream. On all other connections, JetStream
+    /// requests stay on their own side.
+    fn join_or_separate_jetstream(
+        &self,
+        rules: &mut rules::Rules,
+        account: &Account,
+        domain: &str,
+    ) {
+        let server = &self.link_state.server;
+        let (options, is_system) = (server.options(), server.is_system_account(account));
+        let (own, defaults) = (&options.jetstream.domain, &options.default_js_domain);
+        let migrates = self
+            .dialed
+            .as_ref()
+            .is_some_and(|dialed| dialed.remote.options.jetstream_cluster_migrate);
+        if migrates {
+            server.hub_event(HubEvent::Up(account.name.clone()));
+        }
+        if defaults.get(&account.name).is_some_and(String::is_empty) {
+            return;
+        }
+        // A single server that dials has its own JetStream unless it was told to extend; a meta group would not
+        // know it, and it would answer every request a second time.
+        let can_share = if options.jetstream.enabled {
+            options.is_clustered() || options.may_extend_domain()
+        } else {
+            !own.is_empty() || options.jetstream.extension_hint.eq_ignore_ascii_case("will_extend")
+        };
+        let extends =
+            is_system && own == domain && can_share && !defaults.values().any(String::is_empty);
+        if is_system && self.dialed.is_some() && options.shares_system_account_with_hub() {
+            server.hub_event(HubEvent::SharesDomain(extends));
+        }
+        let notice = |text: std::fmt::Arguments<'_>| self.link_state.log(Level::Notice, text);
+        if extends {
+            return notice(format_args!(
+                "Extending JetStream domain \"{domain}\" as System Account connected"
+            ));
+        }
+        let told = rules.told.clone();
+        rules.separate_jetstream(is_system, own, domain);
+        if self.dialed.is_none() && !is_system {
+            // As in the reference, the side that dials decides whether it uses this server's API: it does
+            // with an empty `default_js_domain`, which this side need not have.
+            rules.told = told;
+        }
+        if is_system && own != domain {
+            notice(format_args!("JetStream not extended, domains differ"));
+        }
+        if !(own.is_empty() && domain.is_empty()) {
+            notice(format_args!("JetStream using domains: local \"{own}\", remote \"{domain}\""));
+        } else if options.jetstream.enabled && !is_system {
+            notice(format_args!(
+                "JetStream requests do not cross this connection; to reach the other side's streams, give it a \
+                 `domain` and name that in the client"
+            ));
+        }
+    }
+
+    /// Binds the connection to an account and registers it.
+    fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) -> bool {
+        let server = self.link_state.server.clone();
+        let Bound { account, mut rules, hub, .. } = bound;
+        self.join_or_separate_jetstream(&mut rules, &account, domain);
+        let hub_accounts = self.dialed.is_some().then(|| server.links.hub_accounts.clone());
+        if let Some(names) = &hub_accounts {
+            names.lock().insert(account.name.clone(), bound.remote_account.clone());
+        }
+        let link = Arc::new(Link {
+            limits: LinkLimits::new(&self.link_state.server),
+            kind: Kind::Leaf,
+            id: self.link_state.id,
+            reactor: self.link_state.reactor,
+            egress: io.egress().clone(),
+            headers: bound.headers,
+            traces: bound.protocol >= TRACES_SINCE,
+            one_account: true,
+            takes_origins: false,
+            hub,
+            cluster: bound.cluster.as_bytes().into(),
+            filter: Filter::default(),
+            name_hash: String::new(),
+            reply_prefix: Box::default(),
+            peer: Some(self.shared.clone()),
+            responses: bound
+                .responses
+                .map(|permissions| Mutex::new(delivery_filter::DeliveryFilter::new(permissions))),
+            shown: Shown {
+                account: account.name.clone(),
+                remote_account: bound.remote_account,
+                hub_accounts: hub_accounts.filter(|_| server.is_system_account(&account)),
+                accepted: self.dialed.is_none(),
+                isolated: bound.isolated,
+                tls: self.link_state.secured.clone(),
+                level: self.link_state.level.clone(),
+                uncompressed: self.compression.1.unwrap_or(Mode::Off).name(),
+                ..Shown::new(self.link_state.peer, bound.server_id, bound.server_name)
+            },
+        });
+        self.shared.update_details(|details| details.account.clone_from(&account.name));
+        self.shared.set_takes_headers(bound.headers);
+        account.leafnodes.fetch_add(1, Ordering::Relaxed);
+        if let Some(events) = server.events() {
+            // A peer authenticated by the leafnode block's own credentials is not a user and gets no connect event.
+            if self.dialed.is_some() || self.login.has_begun() {
+                events.connected(&self.shared, &account);
+            }
+            events.connections_changed(&account);
+            if server.gateways().is_some() {
+                events.leafnode_connected(&account);
+            }
+        }
+        link.filter.set(filter::Rules::Leaf(rules.out.clone()));
+        self.link_state.register(io, &link);
+        let encoder =
+            LeafInterestEncoder::new(hub, bound.isolated, &link.cluster, rules.told.clone());
+        let mut interest_sender =
+            InterestSender::new(&server, self.link_state.reactor, io.egress().clone());
+        interest_sender.follow(&account);
+        let mark = self.leafnodes.mark(&server, &account);
+        let mappings = account.mappings();
+        // Hubs of the same cluster must know that this is a leafnode's interest to keep it isolated.
+        let origin = if link.cluster.is_empty() && bound.isolated {
+            UNNAMED_ORIGIN.into()
+        } else {
+            link.cluster.clone()
+        };
+        let in_use = Established {
+            link,
+            account,
+            mappings,
+            rules,
+            encoder,
+            interest_sender,
+            mark,
+            origin,
+            checks_reads: false,
+            max_subscriptions: -1,
+        };
+        self.in_use = Some(Box::new(in_use));
+        self.stage = Stage::Established;
+        self.apply_account(io);
+        true
+    }
+
+    /// Applies the account's mappings and payload limit, and sends the peer the interest that is not a
+    /// subscription: service imports, mapping sources and the loop detection subject.
+    fn apply_account(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let account = &in_use.account;
+        in_use.mappings = account.mappings();
+        in_use.max_subscriptions = limits_of(&self.login, account).max_subscriptions;
+        let is_on = self.link_state.server.settings().read_permissions;
+        let restricted = self.permissions.as_ref().filter(|p| is_on && p.restrict_subscribe());
+        in_use.checks_reads = restricted.is_some();
+        self.shared.set_permissions(restricted, in_use.checks_reads);
+        let own = max_payload(&self.link_state.server, account, &self.login);
+        self.rules.max_payload =
+            if in_use.link.is_dialed_hub() { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
+        let services = account.service_imports();
+        let services = services.iter().map(|service| service.subject().to_vec());
+        let mapped = in_use.mappings.iter().flat_map(|mappings| mappings.iter());
+        let mut also: BTreeSet<Vec<u8>> =
+            services.chain(mapped.map(|mapping| mapping.source().to_vec())).collect();
+        also.insert(in_use.mark.to_vec());
+        if self.link_state.server.gateways().is_some() {
+            // Replies to other clusters, which this server forwards.
+            also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
+        }
+        in_use.encoder.also(io.reply(), also);
+        self.peers_changed(io);
+    }
+
+    /// Rechecks the login and reapplies the account after the account changed.
+    pub fn account_changed(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &self.in_use else { return };
+        if in_use.account.is_expired() {
+            let reason = ClosedState::AuthenticationExpired;
+            return self.link_state.refuse(io, "Account Authentication Expired", reason);
+        }
+        if let (Some(user), Some(trust)) = (self.login.user(), in_use.account.trust()) {
+            match validate(user, &trust) {
+                Verdict::Stays => {}
+                Verdict::Violation => return self.denied(io),
+                Verdict::Told(reason, text) => return self.link_state.refuse(io, text, reason),
+                Verdict::Closed(reason) => return self.link_state.close(io, reason),
+            }
+        }
+        self.apply_account(io);
+    }
+
+    /// Closes the connection if its account was removed or replaced.
+    pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &self.in_use else { return };
+        let now = self.link_state.server.account(&in_use.account.name);
+        if now.is_none_or(|now| !Arc::ptr_eq(&now, &in_use.account)) {
+            self.link_state.close(io, ClosedState::MissingAccount);
+        }
+    }
+
+    /// Sends pending interest changes to the peer.
+    pub fn notify(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let Established { encoder, interest_sender, link, .. } = &mut **in_use;
+        let interest = &self.interest;
+        interest_sender.notify(io, |out, _, change, _| {
+            let what = subscribed(change.like);
+            let own = if *what.origin == *link.cluster {
+                interest.weight(what.subject, what.queue, what.origin)
+            } else {
+                0
+            };
+            encoder.notify(out, &what, change.counts, own, change.known)
+        });
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        self.link_state.close(io, reason);
+    }
+
+    /// Sends the peer an error, then closes the connection.
+    pub fn expel(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
+        self.link_state.refuse(io, text, reason);
+    }
+
+    /// Handles an expired timer.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_TLS => self.link_state.tls_overdue(io),
+            TIMER_INFO if self.stage == Stage::AwaitsInfo && self.info.is_none() => {
+                let text = "Error reading remote leafnode's INFO: i/o timeout";
+                self.link_state.log(Level::Error, format_args!("{text}"));
+                self.link_state.close(io, ClosedState::ReadError);
+            }
+            TIMER_GREET if self.stage == Stage::Securing => self.greet(io),
+            TIMER_EXPIRY => {
+                let reason = ClosedState::AuthenticationExpired;
+                self.link_state.refuse(io, "User Authentication Expired", reason);
+            }
+            TIMER_SEND_INTEREST => self.notify(io),
+            TIMER_PING if self.in_use.is_some() => self.link_state.beat(io),
+            _ => {}
+        }
+    }
+
+    /// Parses and handles the commands in the received bytes.
+    pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+        let bytes = input.bytes();
+        let taken = |used| Taken { used, wanted: 1, more: false, secure: false };
+        if self.link_state.reason.is_some() {
+            return taken(bytes.len());
+        }
+        if self.stage == Stage::Securing {
+            // A peer that sends before our INFO is starting a TLS handshake.
+            if let Some((tls, ..)) = self.acceptor_tls() {
+                self.link_state.start_tls(io, tls, None);
+            }
+            return Taken { secure: true, ..taken(0) };
+        }
+        self.link_state.on_message();
+        let (mut pos, mut more) = (0, false);
+        let mut received = TrafficBatch::default();
+        loop {
+            match self.parser.next(bytes, &mut pos, &self.rules) {
+                Ok(Some(Op::Message(message))) => {
+                    self.message(fanout, io, input, &message, &mut received);
+                    if !io.within_budget() {
+                        more = true;
+                        break;
+                    }
+                }
+                Ok(Some(op)) => self.operation(io, op),
+                Ok(None) => break,
+                Err(error) => self.link_state.parse_failed(io, &error),
+            }
+            if io.is_closing()
+                || io.is_starting_tls()
+                || self.checking.is_some()
+                || self.login.waits()
+            {
+                break;
+            }
+        }
+        self.interest.flush();
+        self.link_state.count(&received, self.interest.count());
+        self.traffic.settle(Kind::Leaf);
+        if received.in_messages > 0 {
+            self.shared.in_messages.fetch_add(received.in_messages, Ordering::Relaxed);
+            self.shared.in_bytes.fetch_add(received.in_bytes, Ordering::Relaxed);
+        }
+        let (out, elsewhere) = fanout.take_traffic();
+        let stats = &self.link_state.server.stats;
+        stats.client_traffic.add(&out);
+        stats.client_traffic.add(&elsewhere);
+        Taken { used: pos, wanted: self.parser.wanted(), more, secure: io.is_starting_tls() }
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) => self.subscribe(io, &what),
+            Op::Unsubscribe(what) => {
+                let Some(in_use) = &self.in_use else {
+                    return self.link_state.close(io, ClosedState::ProtocolViolation);
+                };
+                let what = Interest { origin: &in_use.origin, ..what };
+                self.interest.unsubscribe(in_use.account.name.as_bytes(), &what);
+            }
+            Op::Ping => {
+                io.hand_over_others();
+                io.reply().extend_from_slice(encode::PONG);
+            }
+            Op::Pong => {
+                self.link_state.pong();
+                if let Some(link) = &self.link_state.link {
+                    self.shared.set_rtt(link.shown.round_trip());
+                }
+            }
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.link_state.log(Level::Error, format_args!("Leafnode Error {text}"));
+                if let Some(delay) = Delay::after(&text) {
+                    self.delay = Some(delay);
+                    self.link_state.close(io, ClosedState::ProtocolViolation);
+                }
+            }
+            Op::Connect(json) => match LeafConnect::decode(json) {
+                Ok(connect) => self.connect(io, connect),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) if self.dialed.is_some() => self.dialed_info(io, info),
+                Ok(info) => self.accepted_info(io, &info),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            // `A+` and `A-` apply only to gateways.
+            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    /// Decides whether to retry or close after the write deadline passed.
+    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+        let configured = self.link_state.server.options().leafnode.write_timeout;
+        self.link_state.write_deadline(bytes, chunks, progress, configured)
+    }
+
+    /// Logs that a slow consumer has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        self.link_state.recovered(recovery);
+    }
+
+    /// Cleans up after the connection has closed.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        let server = self.link_state.server.clone();
+        let account = self.in_use.take().map(|in_use| {
+            in_use.account.leafnodes.fetch_sub(1, Ordering::Relaxed);
+            in_use.interest_sender.end();
+            in_use.account
+        });
+        io.hand_over_now();
+        let reason = self.link_state.ended(cause);
+        if self.websocket.is_some() {
+            io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
+        }
+        server.leafnode_closed(&self.shared, reason);
+        if let Some(events) = server.events() {
+            let global = server.global_account();
+            events.disconnected(&self.shared, account.as_ref().unwrap_or(global), reason);
+            if let Some(account) = &account {
+                events.connections_changed(account);
+            }
+        }
+        if let Some(dialed) = &self.dialed {
+            let (place, delay) = (dialed.remote.place, self.delay.map(|delay| delay.time));
+            if let Some(Delay { time, cause }) = self.delay {
+                let seconds = time.as_secs();
+                let text = format_args!(
+                    "Leafnode connection dropped {cause}. Delaying attempt to reconnect for {seconds}s"
+                );
+                self.link_state.log(Level::Error, text);
+            }
+            self.leafnodes.displace(place, io.egress().token());
+            self.leafnodes.with(|remotes, now| match self.stage {
+                Stage::Established => remotes.ended(place, delay, now),
+                _ if delay.is_some() => remotes.ended(place, delay, now),
+                _ => remotes.failed(place, now),
+            });
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Changes to an established leafnode connection: reloaded options, the cluster's hub URLs, and the permissions
+//! that a hub announces.
+
+use super::Leaf;
+use crate::base::closed::ClosedState;
+use crate::connections::links::route::manager::thresholds;
+use crate::core::peers::filter;
+use cluster::links::compression::{AfterReload, Mode, after_reload};
+use eventloop::Io;
+use parser::link::Info;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+/// Hashes the hub URLs and the payload limit in an INFO.
+pub(super) fn urls_hash(info: &Info) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (&info.leafnode_urls, &info.ws_connect_urls, info.max_payload).hash(&mut hasher);
+    hasher.finish()
+}
+
+impl Leaf {
+    /// Applies reloaded options and authenticates the peer again.
+    pub fn reloaded(&mut self, io: &mut Io<'_>) {
+        if self.in_use.is_none() {
+            return;
+        }
+        let (tls, compression) = match &self.dialed {
+            None => {
+                let tls =
+                    self.leafnodes.tls().accepted.clone().filter(|_| self.websocket.is_none());
+                (tls, self.link_state.server.options().leafnode.compression.clone())
+            }
+            Some(dialed) => {
+                // The remote was removed, and its connection is already being closed.
+                let Some(remote) = self.leafnodes.remote(dialed.remote.place) else { return };
+                (remote.tls.clone(), remote.options.compression.clone())
+            }
+        };
+        self.link_state.check_pins(io, tls);
+        if compression != self.compression.0 {
+            self.compression.0 = compression;
+            self.change_compression(io);
+        }
+        self.apply_account(io);
+        if self.login.has_begun() {
+            let step = self.login.renew(&self.shared);
+            self.resume(io, step);
+        }
+    }
+
+    fn change_compression(&mut self, io: &mut Io<'_>) {
+        let mode = self.configured_compression();
+        match after_reload(self.compression.1.unwrap_or(Mode::Off), mode) {
+            AfterReload::Keep => {}
+            AfterReload::ChangeLevel => {
+                let thresholds = (mode == Mode::Auto).then(|| thresholds(&self.compression.0));
+                self.link_state.change_level(mode, thresholds);
+            }
+            AfterReload::Reconnect => self.link_state.close(io, ClosedState::ClientClosed),
+        }
+    }
+
+    /// Sends a new INFO to an accepted leafnode if this cluster's URLs or its payload limit have changed.
+    pub fn peers_changed(&mut self, io: &mut Io<'_>) {
+        if self.in_use.is_some() && self.dialed.is_none() {
+            let info = self.own_info();
+            if urls_hash(&info) != self.advertised_urls {
+                self.send_info(io, &info);
+            }
+        }
+    }
+
+    /// Applies new permissions announced by the dialed server.
+    pub(super) fn change_permissions(&mut self, io: &mut Io<'_>, info: &Info) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let rules = &mut in_use.rules;
+        rules.out.set_lists(info.export.as_ref());
+        rules.told.set_lists(info.import.as_ref());
+        rules.taken.set_lists(info.import.as_ref());
+        in_use.link.filter.set(filter::Rules::Leaf(rules.out.clone()));
+        in_use.encoder.set_rules(rules.told.clone());
+        in_use.interest_sender.repeat();
+        self.notify(io);
+    }
+}

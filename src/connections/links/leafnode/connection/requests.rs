@@ -1,0 +1,35 @@
+//! The requests of a leafnode's user to JetStream, which are checked like a client's: the same login
+//! works on both ports (docs/extensions.md, "Read permissions").
+
+use crate::core::auth::permissions::Permissions;
+use crate::core::auth::read_permissions::{Published, Refusal, check, confine_to_bucket};
+use crate::core::delivery::{Message, OwnedMessage};
+use cluster::links::gateways::replies::routed_reply;
+
+/// Checks a message after the account's mappings. Returns the payload to send in place of its own, if
+/// there is one.
+pub(super) fn check_request(
+    permissions: &Permissions,
+    checks_reads: bool,
+    message: &Message<'_>,
+) -> Result<Option<OwnedMessage>, Refusal> {
+    let payload = message.payload_crlf.get(..message.len()).unwrap_or_default();
+    let (header, body) = payload.split_at_checked(message.header_len).unwrap_or((payload, b""));
+    let (subject, reply) = (destination(message.routed_by()), destination(message.reply));
+    let confined = checks_reads.then(|| confine_to_bucket(permissions, subject, body)).flatten();
+    let body = confined.as_ref().map_or(body, String::as_bytes);
+    let published = Published { subject, reply, header, body };
+    check(permissions, checks_reads, published)?;
+    if message.route.is_some() {
+        check(permissions, checks_reads, Published { subject: message.subject, ..published })?;
+    }
+    Ok(confined.is_some().then(|| OwnedMessage::new(header, body)))
+}
+
+/// The subject that is left when gateways have removed their routing prefixes.
+fn destination(mut subject: &[u8]) -> &[u8] {
+    while let Some(way) = routed_reply(subject) {
+        subject = way.subject;
+    }
+    subject
+}

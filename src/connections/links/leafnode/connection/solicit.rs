@@ -1,0 +1,278 @@
+//! The dialing side of a leafnode connection: it sends CONNECT, and its configuration binds it to an account.
+
+use super::*;
+
+/// Extracts the JWT and the seed from a credentials file.
+fn credentials(content: &str) -> Option<(&str, &str)> {
+    let mut found = content.lines().scan(false, |behind_title, line| {
+        let was =
+            std::mem::replace(behind_title, line.starts_with("---") && line.contains("BEGIN"));
+        Some((was, line.trim()))
+    });
+    let mut next = || {
+        found.find(|(was, line)| *was && !line.is_empty() && !line.starts_with("---")).map(|f| f.1)
+    };
+    Some((next()?, next()?))
+}
+
+impl Leaf {
+    /// Waits for the remote server's first INFO; over WebSocket, requests the upgrade first.
+    pub(super) fn await_info(&mut self, io: &mut Io<'_>) {
+        let Some(dialed) = &self.dialed else { return };
+        let options = &dialed.remote.options;
+        self.stage = Stage::AwaitsInfo;
+        let limiter = Some(options.first_info_timeout).filter(|time| !time.is_zero());
+        io.arm(TIMER_INFO, millis(limiter.unwrap_or(FIRST_INFO)));
+        let Some(url) = dialed.remote.websocket() else { return };
+        let mut key = [0; 16];
+        // The key only ties the response to this request, so a failure to randomize it is harmless.
+        let _ = getrandom::fill(&mut key);
+        let max_payload = self.link_state.server.options().max_payload;
+        let request = Request {
+            host: dialed.endpoint.address.clone(),
+            path: url.path.clone(),
+            compression: options.websocket_compression,
+            no_masking: options.websocket_no_masking,
+            max_message_bytes: Framing::message_limit(i64::from(max_payload)),
+        };
+        io.add_layer(Box::new(Dialing::new(request, key)));
+    }
+
+    /// Handles an INFO from the dialed server.
+    pub(super) fn dialed_info(&mut self, io: &mut Io<'_>, info: Info) {
+        let Some(dialed) = &self.dialed else { return };
+        let place = dialed.remote.place;
+        let is_websocket = self.websocket.is_some();
+        let urls = if is_websocket { &info.ws_connect_urls } else { &info.leafnode_urls };
+        if !urls.is_empty() {
+            self.leafnodes.with(|remotes, _| remotes.discovered(place, urls));
+        }
+        self.limit_payloads(&info);
+        match self.stage {
+            Stage::AwaitsInfo => {
+                if let Err(refusal) = validate_info(&info) {
+                    return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
+                }
+                let tls = match (&dialed.tls, info.tls_required && !is_websocket) {
+                    (Some(tls), _) => Some(tls.clone()),
+                    (None, true) => match LinkTls::connecting(
+                        &self.link_state.server,
+                        None,
+                        &dialed.remote.options.urls,
+                        None,
+                    ) {
+                        Ok(tls) => Some(Arc::new(tls)),
+                        Err(error) => {
+                            return self.link_state.refuse(
+                                io,
+                                &error,
+                                ClosedState::TlsHandshakeError,
+                            );
+                        }
+                    },
+                    (None, false) => None,
+                };
+                match tls.filter(|_| self.link_state.secured.is_none() && !is_websocket) {
+                    Some(tls) => {
+                        let name = dialed.endpoint.address.clone();
+                        self.info = Some(Box::new(info));
+                        self.link_state.start_tls(io, tls, Some(&name));
+                    }
+                    None => self.agree(io, info),
+                }
+            }
+            Stage::AwaitsCompressed => self.present(io, info),
+            Stage::AwaitsWelcome if info.connect_info => self.welcome(io, &info),
+            Stage::Established if info.import.is_some() || info.export.is_some() => {
+                self.change_permissions(io, &info)
+            }
+            _ => {}
+        }
+    }
+
+    /// Negotiates compression, then sends CONNECT.
+    pub(super) fn agree(&mut self, io: &mut Io<'_>, info: Info) {
+        let configured = self.configured_compression();
+        // A hub that deflates WebSocket messages offers no S2 compression.
+        let deflates = self.dialed.as_ref().is_some_and(|d| d.remote.options.websocket_compression)
+            && self.websocket.is_some()
+            && info.compression.is_empty();
+        let offered = if deflates { Mode::Off.name() } else { &info.compression };
+        let committed = match configured.negotiate(offered) {
+            Ok(committed) => committed,
+            Err(text) => return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation),
+        };
+        self.compression.1 = Some(committed);
+        if !committed.compresses() {
+            return self.present(io, info);
+        }
+        let own = Info { compression: committed.name().to_owned(), ..Info::default() };
+        self.send_info(io, &own);
+        self.compress(io, committed);
+        self.stage = Stage::AwaitsCompressed;
+    }
+
+    pub(super) fn compress(&mut self, io: &mut Io<'_>, committed: Mode) {
+        self.compression.1 = Some(committed);
+        let thresholds = (committed == Mode::Auto).then(|| thresholds(&self.compression.0));
+        self.link_state.compress(io, committed, thresholds);
+    }
+
+    /// Sends CONNECT.
+    pub(super) fn present(&mut self, io: &mut Io<'_>, info: Info) {
+        let Some(dialed) = &self.dialed else { return };
+        let (server, options) = (&self.link_state.server, &dialed.remote.options);
+        let own = server.info();
+        let local = server.account(&options.local_account);
+        let has_jetstream = |account: &Arc<Account>| {
+            server.has_jetstream.get().is_some_and(|has| has(&account.name))
+        };
+        let level = self.link_state.level.as_ref().map(crate::core::peers::compression::Level::get);
+        let mut connect = LeafConnect {
+            version: VERSION.to_owned(),
+            server_id: own.server_id.clone(),
+            name: own.server_name.clone(),
+            domain: server.options().jetstream.domain.clone(),
+            cluster: own_cluster(server),
+            is_hub: options.hub,
+            headers: own.headers && info.headers,
+            jetstream: local.as_ref().is_some_and(has_jetstream),
+            deny_pub: options.deny_imports.clone(),
+            isolate: options.request_isolation,
+            compress_mode: level.or(self.compression.1).unwrap_or(Mode::Off).name().to_owned(),
+            remote_account: options.local_account.clone(),
+            protocol: crate::connections::links::route::manager::LINK_PROTOCOL,
+            ..LeafConnect::default()
+        };
+        if let Err(error) = self.sign(&mut connect, &info.nonce) {
+            self.link_state.log(Level::Error, format_args!("{error}"));
+            return self.link_state.close(io, ClosedState::ProtocolViolation);
+        }
+        link::encode::connect_line(io.reply(), &connect.encode());
+        self.link_state.log(
+            Level::Notice,
+            format_args!("Leafnode connection created for account: {}", options.local_account),
+        );
+        let welcomes = info.info_on_connect;
+        self.stage = Stage::AwaitsWelcome;
+        self.info = Some(Box::new(info));
+        if !welcomes {
+            let info = Info::default();
+            self.welcome(io, &info);
+        }
+    }
+
+    /// Adds the credentials.
+    pub(super) fn sign(&self, connect: &mut LeafConnect, nonce: &str) -> Result<(), String> {
+        let Some(DialedLeaf { remote, endpoint, .. }) = self.dialed.as_deref() else {
+            return Ok(());
+        };
+        let options = &remote.options;
+        let user = endpoint.user.clone();
+        let of_others = || options.urls.iter().find_map(|url| url.user.as_ref());
+        let user = user.or_else(|| {
+            let user = of_others()?;
+            let password = user.password.as_ref().map_or("", Secret::expose);
+            Some((user.name.clone(), password.to_owned()))
+        });
+        if let Some((name, password)) = user {
+            if password.is_empty() {
+                connect.auth_token.clone_from(&name);
+            }
+            (connect.user, connect.pass) = (name, password);
+        }
+        let content;
+        let seed = if options.credentials.is_empty() {
+            options.nkey.expose()
+        } else {
+            let path = &options.credentials;
+            content = std::fs::read_to_string(path)
+                .map_err(|e| format!("Unable to read credentials {path:?}: {e}"))?;
+            let found = credentials(&content);
+            let (token, seed) = found.ok_or_else(|| format!("No credentials in {path:?}"))?;
+            token.clone_into(&mut connect.jwt);
+            seed
+        };
+        if seed.is_empty() {
+            return Ok(());
+        }
+        let key = nkeys::KeyPair::from_seed(seed).map_err(|e| format!("Remote nkey: {e}"))?;
+        let signature = key.sign(nonce.as_bytes()).map_err(|e| format!("Remote nkey: {e}"))?;
+        connect.sig = BASE64URL_NOPAD.encode(&signature);
+        if connect.jwt.is_empty() {
+            connect.nkey = key.public_key();
+        }
+        Ok(())
+    }
+
+    /// Binds the connection to the local account once the dialed server has accepted the login.
+    pub(super) fn welcome(&mut self, io: &mut Io<'_>, welcome: &Info) {
+        let (Some(dialed), Some(first)) = (&self.dialed, &self.info) else { return };
+        let (server, options) = (&self.link_state.server, &dialed.remote.options);
+        let Some(account) = server.account(&options.local_account) else {
+            let name = &options.local_account;
+            let text =
+                format_args!("Unable to lookup account {name} for solicited leafnode connection");
+            self.link_state.log(Level::Error, text);
+            // With an account resolver, this makes the account available for the next attempt.
+            server.fetch_account(name.clone(), self.shared.clone());
+            return self.link_state.close(io, ClosedState::MissingAccount);
+        };
+        let (export, import) = (welcome.export.as_ref(), welcome.import.as_ref());
+        let (deny_exports, deny_imports) = (&options.deny_exports, &options.deny_imports);
+        let mut rules = rules::Rules::of_dialer(export, import, deny_exports, deny_imports);
+        if options.hub {
+            rules.taken.deny(deny_exports.iter().map(String::as_str));
+        }
+        let bound = Bound {
+            rules,
+            responses: None,
+            hub: options.hub,
+            isolated: options.local_isolation || server.options().leafnode.isolate_interest,
+            headers: first.headers && server.info().headers,
+            protocol: first.proto,
+            cluster: first.cluster.clone(),
+            server_id: first.server_id.clone(),
+            server_name: first.server_name.clone(),
+            remote_account: welcome.remote_account.clone(),
+            account,
+        };
+        let (place, domain) = (dialed.remote.place, first.domain.clone());
+        if !bound.account.takes_leafnode() {
+            let text = "maximum account active connections exceeded";
+            return self.link_state.refuse(io, text, ClosedState::MaxAccountConnectionsExceeded);
+        }
+        self.shared.update_details(|details| {
+            details.name = first.server_name.as_str().into();
+            details.version = first.version.as_str().into();
+        });
+        if self.bind(io, bound, &domain) {
+            self.leafnodes.with(|remotes, _| remotes.connected(place));
+            self.limit_payloads(welcome);
+        }
+    }
+
+    /// Keeps messages off the link for whose size the dialed server would close it.
+    fn limit_payloads(&self, info: &Info) {
+        if let Some(in_use) = &self.in_use
+            && let Some(limit) = cluster::links::leafnodes::handshake::payload_limit(info)
+        {
+            in_use.link.limits.set_max_payload(limit, info.go.starts_with("go"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_found_between_their_titles() {
+        let file = "-----BEGIN NATS USER JWT-----\r\neyJ0.a.b\r\n------END NATS USER JWT------\r\n\r\n\
+                    *** IMPORTANT ***\n\n-----BEGIN USER NKEY SEED-----\nSUAX\n\
+                    ------END USER NKEY SEED------\n";
+        assert_eq!(credentials(file), Some(("eyJ0.a.b", "SUAX")));
+        assert_eq!(credentials("eyJ0.a.b"), None);
+        assert_eq!(credentials("-----BEGIN NATS USER JWT-----\neyJ\n------END------\n"), None);
+    }
+}

@@ -1,0 +1,438 @@
+//! All leafnode connections of this server: the listening port, and the thread that dials the configured remotes.
+
+use crate::base::advertise::join_host_port;
+use crate::base::closed::ClosedState;
+use crate::base::config::options::Options;
+use crate::base::config::options::leafnode::RemoteLeafOptions;
+use crate::base::config::url::Url;
+use crate::connections::links::dial::{DIAL_TIMEOUT, dial};
+use crate::connections::links::dial::{advertised, is_reported};
+use crate::connections::links::proxy::dial_through;
+use crate::connections::links::tls::LinkTls;
+use crate::connections::server::{HubEvent, ServerConnections};
+use crate::connections::worker::Message;
+use crate::core::account::Account;
+use crate::core::server::Notice;
+use cluster::links::Endpoint;
+use cluster::links::leafnodes::LOOP_MARK;
+use cluster::links::leafnodes::remotes::{Dial, Place, Remotes};
+use eventloop::{TcpStream, Token};
+use parking_lot::{Condvar, Mutex, RwLock};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The number of random characters after [`LOOP_MARK`].
+const MARK_LENGTH: usize = 22;
+
+/// The port for leafnodes.
+pub struct Acceptor {
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// The advertised host.
+    pub host: String,
+    /// The advertised port.
+    pub port: i64,
+}
+
+/// The TLS configurations of the leafnode port and of the remotes.
+pub struct LeafTls {
+    /// For connections that are accepted.
+    pub accepted: Option<Arc<LinkTls>>,
+    /// For each remote, in configuration order.
+    remotes: Vec<Option<Arc<LinkTls>>>,
+}
+
+impl LeafTls {
+    /// Builds the TLS configurations from the options.
+    ///
+    /// # Errors
+    /// Returns a message for the operator if TLS cannot be set up.
+    pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, String> {
+        let configured = &options.leafnode;
+        let accepted = configured.tls.as_ref().filter(|_| configured.port.is_set());
+        // Stapling does not apply to leafnodes.
+        let accepting =
+            |tls| LinkTls::accepting(server, tls, &Options { ocsp: None, ..options.clone() });
+        let accepted = accepted.map(accepting).transpose()?;
+        let mut remotes = Vec::new();
+        for remote in &configured.remotes {
+            let tls = remote.tls.as_ref();
+            let is_secure = remote.urls.iter().any(|url| url.scheme == "wss");
+            let connecting = || LinkTls::connecting(server, tls, &remote.urls, None);
+            let tls = (tls.is_some() || is_secure).then(connecting).transpose()?;
+            remotes.push(tls.map(Arc::new));
+        }
+        Ok(LeafTls { accepted: accepted.map(Arc::new), remotes })
+    }
+
+    /// Whether any remote checks the OCSP status of its hub's certificate.
+    pub fn verifies_status(&self) -> bool {
+        self.remotes.iter().flatten().any(|tls| tls.verifies_status())
+    }
+}
+
+impl Acceptor {
+    /// The advertised `host:port`.
+    pub fn url(&self) -> String {
+        join_host_port(&self.host, self.port)
+    }
+}
+
+/// One configured leafnode remote.
+pub struct Remote {
+    /// The remote's id, which stays the same when other remotes are added or removed.
+    pub place: usize,
+    /// The remote's configuration block.
+    pub options: RemoteLeafOptions,
+    /// TLS, if it is configured.
+    pub tls: Option<Arc<LinkTls>>,
+}
+
+/// The fields that identify a remote across reloads.
+fn identity(options: &RemoteLeafOptions) -> (Vec<String>, &str, &str, &str) {
+    let mut urls: Vec<String> = options.urls.iter().map(Url::to_string).collect();
+    urls.sort();
+    (urls, &options.local_account, &options.credentials, options.nkey.expose())
+}
+
+/// Whether a connection survives a change of its remote's block. TLS changes affect only new handshakes, and the
+/// connection handles compression changes itself.
+fn keeps_connection(old: &RemoteLeafOptions, new: &RemoteLeafOptions) -> bool {
+    let apart = |options: &RemoteLeafOptions| RemoteLeafOptions {
+        tls: None,
+        tls_timeout: Duration::ZERO,
+        urls: Vec::new(),
+        compression: Default::default(),
+        ..options.clone()
+    };
+    apart(old) == apart(new)
+}
+
+fn reconnect_interval(options: &Options) -> Duration {
+    let configured = options.leafnode.reconnect_interval;
+    if configured.is_zero() { Duration::from_secs(1) } else { configured }
+}
+
+fn place(options: &RemoteLeafOptions) -> Place {
+    Place {
+        urls: options.urls.iter().map(endpoint).collect(),
+        keeps_order: options.no_randomize,
+        discovers: !options.ignore_discovered_servers,
+        disabled: options.disabled,
+    }
+}
+
+impl Remote {
+    /// The remote's first URL if it is a WebSocket URL, in which case all its URLs are.
+    pub fn websocket(&self) -> Option<&Url> {
+        self.options.urls.first().filter(|url| url.is_websocket())
+    }
+}
+
+/// A connection that was dialed, on its way to a reactor.
+pub struct DialedLeaf {
+    /// The remote that was dialed.
+    pub remote: Arc<Remote>,
+    /// The server that was dialed.
+    pub endpoint: Endpoint,
+    /// TLS, if it is configured.
+    pub tls: Option<Arc<LinkTls>>,
+}
+
+struct Engine {
+    remotes: Remotes,
+    stopped: bool,
+}
+
+/// The state that all leafnode connections of this server share.
+pub struct Leafnodes {
+    engine: Mutex<Engine>,
+    changed: Condvar,
+    started: Instant,
+    remotes: RwLock<Vec<Arc<Remote>>>,
+    /// The reactor index and token of each remote's connection.
+    connections: Mutex<HashMap<usize, (usize, Token)>>,
+    tls: RwLock<Arc<LeafTls>>,
+    /// The port for leafnodes, if there is one.
+    pub acceptor: Option<Acceptor>,
+    /// This server's loop detection subject for each account.
+    marks: Mutex<HashMap<u32, Arc<[u8]>>>,
+}
+
+fn endpoint(url: &Url) -> Endpoint {
+    let user = url.user.as_ref().map(|user| {
+        let password = user.password.as_ref().map_or("", |password| password.expose());
+        (user.name.clone(), password.to_owned())
+    });
+    Endpoint { address: url.host.clone(), user }
+}
+
+impl Leafnodes {
+    /// Creates the leafnode state, or returns `None` if no leafnodes are configured. The port listens at `address`.
+    ///
+    /// # Errors
+    /// TLS cannot be used as configured.
+    pub fn new(
+        server: &ServerConnections,
+        options: &Options,
+        address: Option<SocketAddr>,
+    ) -> Result<Option<Leafnodes>, String> {
+        let configured = &options.leafnode;
+        if address.is_none() && configured.remotes.is_empty() {
+            return Ok(None);
+        }
+        let acceptor = match address {
+            None => None,
+            Some(address) => {
+                let (host, port) =
+                    advertised("LeafNode", &configured.advertise, &configured.host, address)?;
+                Some(Acceptor { address, host, port })
+            }
+        };
+        let tls = LeafTls::new(server, options)?;
+        let (mut remotes, mut places) = (Vec::new(), Vec::new());
+        for (at, (remote, tls)) in configured.remotes.iter().zip(&tls.remotes).enumerate() {
+            places.push(place(remote));
+            let (options, tls) = (remote.clone(), tls.clone());
+            remotes.push(Arc::new(Remote { place: at, options, tls }));
+        }
+        let reconnect = reconnect_interval(options);
+        let seed = server.random_below(u64::MAX);
+        let engine = Engine { remotes: Remotes::new(places, reconnect, seed), stopped: false };
+        Ok(Some(Leafnodes {
+            engine: Mutex::new(engine),
+            changed: Condvar::new(),
+            started: Instant::now(),
+            remotes: RwLock::new(remotes),
+            connections: Mutex::default(),
+            tls: RwLock::new(Arc::new(tls)),
+            acceptor,
+            marks: Mutex::default(),
+        }))
+    }
+
+    /// The TLS configurations for new handshakes.
+    pub fn tls(&self) -> Arc<LeafTls> {
+        self.tls.read().clone()
+    }
+
+    /// Applies reloaded options: adds and removes remotes, and reconnects those that changed.
+    pub fn reconfigure(&self, server: &ServerConnections, options: &Options, tls: LeafTls) {
+        let mut closed = Vec::new();
+        let now = self.started.elapsed();
+        {
+            let mut remotes = self.remotes.write();
+            let mut engine = self.engine.lock();
+            engine.remotes.set_reconnect(reconnect_interval(options));
+            let mut next = 1 + remotes.iter().map(|remote| remote.place).max().unwrap_or(0);
+            next = next.max(engine.remotes.places());
+            let before = std::mem::take(&mut *remotes);
+            let mut left: Vec<Arc<Remote>> = before;
+            for (options, tls) in options.leafnode.remotes.iter().zip(&tls.remotes) {
+                let is_it = |old: &Arc<Remote>| identity(&old.options) == identity(options);
+                let known = left.iter().position(is_it).map(|at| left.swap_remove(at));
+                let number = known.as_ref().map_or(next, |known| known.place);
+                next += usize::from(known.is_none());
+                let stays = known.is_some_and(|old| keeps_connection(&old.options, options));
+                if !stays {
+                    engine.remotes.set(number, place(options), now);
+                    closed.push(number);
+                }
+                let (options, tls) = (options.clone(), tls.clone());
+                remotes.push(Arc::new(Remote { place: number, options, tls }));
+            }
+            for gone in left {
+                engine.remotes.remove(gone.place);
+                if gone.options.jetstream_cluster_migrate {
+                    server.hub_event(HubEvent::Up(gone.options.local_account.clone()));
+                }
+                closed.push(gone.place);
+            }
+        }
+        *self.tls.write() = Arc::new(tls);
+        self.changed.notify_all();
+        self.close(server, ClosedState::ClientClosed, |place| closed.contains(&place));
+    }
+
+    /// Closes all dialed connections so that they reconnect.
+    pub fn reconnect_all(&self, server: &ServerConnections) {
+        self.close(server, ClosedState::ClusterNameConflict, |_| true);
+    }
+
+    fn close(
+        &self,
+        server: &ServerConnections,
+        reason: ClosedState,
+        closes: impl Fn(usize) -> bool,
+    ) {
+        for (_, (reactor, token)) in self.connections.lock().iter().filter(|(at, _)| closes(**at)) {
+            if let Some(reactor) = server.reactors.get(*reactor) {
+                reactor.send(Message::Notice(*token, Notice::Close(reason)));
+            }
+        }
+    }
+
+    /// The remote with that number, as it is configured now.
+    pub fn remote(&self, place: usize) -> Option<Arc<Remote>> {
+        self.remotes.read().iter().find(|remote| remote.place == place).cloned()
+    }
+
+    /// Records the reactor and token of a remote's connection. Returns `false` if a reload has removed or changed
+    /// the remote.
+    pub fn place(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
+        self.connections.lock().insert(remote.place, (reactor, token));
+        let remotes = self.remotes.read();
+        let now = remotes.iter().find(|now| now.place == remote.place);
+        now.is_some_and(|now| keeps_connection(&now.options, &remote.options))
+    }
+
+    /// Forgets the reactor and token of a closed connection.
+    pub fn displace(&self, place: usize, token: Token) {
+        let mut connections = self.connections.lock();
+        if connections.get(&place).is_some_and(|(_, known)| *known == token) {
+            connections.remove(&place);
+        }
+    }
+
+    /// Calls the engine that decides which remotes to dial, then wakes the timer thread.
+    pub fn with<R>(&self, call: impl FnOnce(&mut Remotes, Duration) -> R) -> R {
+        let result = call(&mut self.engine.lock().remotes, self.started.elapsed());
+        self.changed.notify_one();
+        result
+    }
+
+    /// Where leafnodes can connect: here, and to other servers of the cluster.
+    pub fn urls(&self, server: &ServerConnections) -> Vec<String> {
+        let own = self.acceptor.as_ref().map(Acceptor::url);
+        let own = own.filter(|_| !server.options().leafnode.no_advertise);
+        let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
+        let mut urls: Vec<String> =
+            own.into_iter().chain(peers.into_iter().flat_map(|peer| peer.leafnode_urls)).collect();
+        urls.sort();
+        urls.dedup();
+        urls
+    }
+
+    /// Returns this server's loop detection subject for the account, creating it on first use.
+    pub fn mark(&self, server: &ServerConnections, account: &Account) -> Arc<[u8]> {
+        let mut marks = self.marks.lock();
+        let make = || [LOOP_MARK, server.random_text(MARK_LENGTH).as_bytes()].concat().into();
+        marks.entry(account.id).or_insert_with(make).clone()
+    }
+
+    /// Dials remotes as they become due, until [`Leafnodes::stop`].
+    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
+        let mut engine = self.engine.lock();
+        while !engine.stopped {
+            let due = engine.remotes.due(self.started.elapsed());
+            if !due.is_empty() {
+                drop(engine);
+                due.into_iter().for_each(|due| self.dial_in_thread(server, due));
+                engine = self.engine.lock();
+                continue;
+            }
+            match engine.remotes.deadline() {
+                None => self.changed.wait(&mut engine),
+                Some(at) => {
+                    let until = self.started + at + Duration::from_millis(1);
+                    let _timed_out = self.changed.wait_until(&mut engine, until);
+                }
+            }
+        }
+    }
+
+    /// Stops dialing and ends the timer thread.
+    pub fn stop(&self) {
+        let mut engine = self.engine.lock();
+        engine.remotes.stop();
+        engine.stopped = true;
+        drop(engine);
+        self.changed.notify_all();
+    }
+
+    fn dial_in_thread(&self, server: &Arc<ServerConnections>, due: Dial) {
+        let (own, place) = (server.clone(), due.place);
+        let thread = std::thread::Builder::new().name("dial".to_owned());
+        let started = thread.spawn(move || {
+            if let Some(leafnodes) = own.leafnodes() {
+                leafnodes.dial(&own, due);
+            }
+        });
+        if let Err(e) = started {
+            server.log.errorf(format_args!("No thread to connect as a leafnode: {e}"));
+            self.with(|remotes, now| remotes.failed(place, now));
+        }
+    }
+
+    fn dial(&self, server: &Arc<ServerConnections>, due: Dial) {
+        let Some(remote) = self.remote(due.place) else { return };
+        if remote.options.jetstream_cluster_migrate {
+            let (account, delay) = (
+                remote.options.local_account.clone(),
+                remote.options.jetstream_cluster_migrate_delay,
+            );
+            server.hub_event(HubEvent::Down(account, delay));
+        }
+        let (name, options) = (&due.endpoint.address, server.options());
+        let timeout = dial_timeout(&options, &remote.options);
+        server
+            .log
+            .debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
+        let (proxy, random) = (&remote.options.proxy, server.random_below(u64::MAX));
+        let dialed = if proxy.url.is_empty() {
+            dial(name, random, timeout, |_| false)
+        } else {
+            dial_through(proxy, name, random, timeout)
+        };
+        match dialed {
+            Ok((stream, address)) => {
+                let (endpoint, tls) = (due.endpoint, remote.tls.clone());
+                let dialed = DialedLeaf { remote, endpoint, tls };
+                let index = server.reactors.choose();
+                match server.reactors.get(index) {
+                    Some(reactor) if !server.is_shutting_down() => {
+                        let stream = TcpStream::from_std(stream);
+                        reactor.send(Message::AdoptLeaf(Box::new(dialed), stream, address));
+                    }
+                    _ => server.reactors.release(index),
+                }
+            }
+            Err(error) => {
+                let attempt = due.attempt;
+                let text = format_args!(
+                    "Error trying to connect as leafnode to remote server \"{name}\" (attempt \
+                     {attempt}): {error}"
+                );
+                if is_reported(&options, attempt, due.again) {
+                    server.log.errorf(text);
+                } else {
+                    server.log.debugf(text);
+                }
+                self.with(|remotes, now| remotes.failed(due.place, now));
+            }
+        }
+    }
+}
+
+/// The connect timeout of a remote: its own, else that of the `leafnodes` block, else the default.
+fn dial_timeout(options: &Options, remote: &RemoteLeafOptions) -> Duration {
+    let configured = [remote.dial_timeout, options.leafnode.dial_timeout];
+    configured.into_iter().find(|time| !time.is_zero()).unwrap_or(DIAL_TIMEOUT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_dial_timeout_of_a_remote_overrides_that_of_the_block() {
+        for (block, own, seconds) in [(0, 0, 1), (3, 0, 3), (0, 4, 4), (3, 4, 4)] {
+            let (mut options, mut remote) = (Options::default(), RemoteLeafOptions::default());
+            options.leafnode.dial_timeout = Duration::from_secs(block);
+            remote.dial_timeout = Duration::from_secs(own);
+            assert_eq!(dial_timeout(&options, &remote), Duration::from_secs(seconds));
+        }
+    }
+}

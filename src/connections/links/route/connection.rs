@@ -1,0 +1,624 @@
+//! One route connection on its reactor, from the handshake to message delivery.
+//!
+//! The engine behind [`Cluster::with`] runs the handshake; this connection carries out its orders. Once the route
+//! is registered, the peer's subscriptions are added to the accounts' sublists ([`RemoteInterest`]), local interest
+//! is sent to the peer ([`InterestSender`]), and messages are delivered straight from the read buffer, with no lock per
+//! message.
+//!
+//! A route is never held back for a slow client: it carries everybody's traffic.
+
+use super::manager::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
+use crate::base::closed::ClosedState;
+use crate::base::identity::name_hash;
+use crate::base::logging::Level;
+use crate::connections::links::gateway::manager::ReplyRoute;
+use crate::connections::links::interest::InterestSender;
+use crate::connections::links::interest::subscribed;
+use crate::connections::links::remote::RemoteInterest;
+use crate::connections::links::state::TIMER_TLS;
+use crate::connections::links::state::{
+    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
+};
+use crate::connections::links::tls::certificate_decides;
+use crate::connections::links::traced::may_be_traced;
+use crate::connections::server::ServerConnections;
+use crate::core::account::{Account, TrafficBatch};
+use crate::core::auth::login::Login;
+use crate::core::delivery::{Fanout, Kind, Message, Origin};
+use crate::core::peers::LinkLimits;
+use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::link::{Link, Shown};
+use cluster::links::compression::Mode;
+use cluster::links::gateways::replies::{HASH_LENGTH, routed_reply};
+use cluster::links::interest::RouteInterestEncoder;
+use cluster::links::permissions::Permissions;
+use cluster::links::routes::{Command, Place, Registration};
+use cluster::links::{ConnectionId, Level as Importance};
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
+use parser::encode;
+use parser::line::link_control_line_limit;
+use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use smallvec::SmallVec;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest time between two pings.
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// The state of a registered route.
+struct Established {
+    link: Arc<Link>,
+    registration: Registration,
+    /// The cluster's import and export permissions.
+    permissions: Permissions,
+    encoder: RouteInterestEncoder,
+    interest_sender: InterestSender,
+}
+
+/// The state machine of one accepted or dialed route.
+pub struct Route {
+    link_state: LinkState,
+    cluster: Arc<Cluster>,
+    dialed: Option<Box<Dialed>>,
+    parser: Parser,
+    rules: Rules,
+    interest: RemoteInterest,
+    traffic: AccountTraffic,
+    in_use: Option<Established>,
+    /// The peer's CONNECT, while its password is being checked.
+    connecting: Option<Box<PeerConnect>>,
+    login: Login,
+}
+
+impl Route {
+    /// A connection that was accepted, or dialed.
+    pub fn new(
+        server: Arc<ServerConnections>,
+        cluster: Arc<Cluster>,
+        reactor: usize,
+        peer: SocketAddr,
+        dialed: Option<Box<Dialed>>,
+        io: &mut Io<'_>,
+    ) -> Route {
+        let options = server.options();
+        let own = options.cluster.ping_interval;
+        let interval = if own.is_zero() { options.ping_interval } else { own };
+        let own = options.cluster.ping_max;
+        let pings = (interval.min(PING_INTERVAL_MAX), if own > 0 { own } else { options.ping_max });
+        let line = u32::try_from(options.max_control_line).unwrap_or(0);
+        let rules = Rules {
+            connect_pending: dialed.is_none(),
+            ..Rules::new(LinkKind::Route, link_control_line_limit(line))
+        };
+        let mut route = Route {
+            link_state: LinkState::new(server, reactor, peer, Kind::Router, pings),
+            cluster,
+            dialed,
+            parser: Parser::new(),
+            rules,
+            interest: RemoteInterest::default(),
+            traffic: AccountTraffic::default(),
+            in_use: None,
+            connecting: None,
+            login: Login::new(String::new()),
+        };
+        route
+            .link_state
+            .limit_handshake(io, route.dialed.is_none().then_some(options.cluster.auth_timeout));
+        match route.cluster.tls() {
+            None => route.open(io),
+            Some(tls) => {
+                let name = route.dialed.as_ref().map(|dialed| dialed.name.as_str());
+                route.link_state.start_tls(io, tls, name);
+            }
+        }
+        route
+    }
+
+    fn id(&self) -> ConnectionId {
+        ConnectionId(self.link_state.id)
+    }
+
+    /// Continues after a completed TLS handshake.
+    pub fn secured(&mut self, io: &mut Io<'_>, session: &CommonState) {
+        if self.link_state.tls_ended(io, session) {
+            self.open(io);
+        }
+    }
+
+    /// Hands the connection to the engine, which starts the route handshake.
+    fn open(&mut self, io: &mut Io<'_>) {
+        let (id, link_state) = (self.id(), &self.link_state);
+        self.cluster.place(id, link_state.reactor, io.egress().token());
+        let peer = link_state.peer.to_string();
+        match self.dialed.take() {
+            Some(dialed) => {
+                let dial = dialed.dial.clone();
+                let call = |routes: &mut cluster::links::routes::Routes, now| {
+                    routes.dialed(id, dial, &peer, now);
+                };
+                self.cluster.with(&link_state.server, call);
+                link_state.log(Level::Debug, format_args!("Route connect msg sent"));
+            }
+            None => {
+                self.cluster
+                    .with(&link_state.server, |routes, now| routes.accepted(id, &peer, now));
+            }
+        }
+        link_state.log(Level::Notice, format_args!("Route connection created"));
+        self.run_commands(io);
+    }
+
+    /// Carries out the engine's pending orders.
+    pub fn run_commands(&mut self, io: &mut Io<'_>) {
+        for command in self.cluster.take_commands(self.id()) {
+            match command {
+                Command::Send(bytes) => io.reply().extend_from_slice(&bytes),
+                Command::Ping => self.link_state.ping(io),
+                Command::Compress(committed) => {
+                    let options = self.link_state.server.options();
+                    let configured = &options.cluster.compression;
+                    let follows = mode(configured, Mode::Accept) == Mode::Auto;
+                    self.link_state.compress(
+                        io,
+                        committed,
+                        follows.then(|| thresholds(configured)),
+                    );
+                }
+                Command::Register(registration) => self.register(io, *registration),
+                Command::Resend => {
+                    if let Some(in_use) = &mut self.in_use {
+                        in_use.interest_sender.repeat();
+                        self.notify(io);
+                    }
+                }
+                Command::Follow(dedicated) => {
+                    if let Some(in_use) = &mut self.in_use {
+                        in_use.registration.dedicated = dedicated;
+                        self.follow_accounts(io);
+                    }
+                }
+                Command::ApplyPermissions => self.apply_permissions(io),
+                Command::ChangeLevel(mode) => {
+                    let thresholds = self.cluster.settings().thresholds.clone();
+                    self.link_state.change_level(mode, (mode == Mode::Auto).then_some(thresholds));
+                }
+                Command::ForgetAccount(account) => self.interest.forget_account(&account),
+                Command::Log(importance, text) => {
+                    let level = match importance {
+                        Importance::Error => Level::Error,
+                        Importance::Notice => Level::Notice,
+                        Importance::Debug => Level::Debug,
+                    };
+                    self.link_state.log(level, format_args!("{text}"));
+                }
+                Command::Fail(text) => {
+                    self.link_state.log(Level::Error, format_args!("{text}"));
+                    encode::error_line(io.reply(), text.as_bytes());
+                }
+                Command::Close(reason) => self.link_state.close(io, closed_state(reason)),
+            }
+        }
+    }
+
+    fn register(&mut self, io: &mut Io<'_>, registration: Registration) {
+        let permissions = self.cluster.settings().permissions();
+        self.rules.one_account = matches!(registration.place, Place::Account(_));
+        self.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
+        if !registration.takes_origins_at_the_end {
+            self.interest.ignore_origins();
+        }
+        let link_state = &mut self.link_state;
+        let link = Arc::new(Link {
+            limits: LinkLimits::new(&link_state.server),
+            kind: Kind::Router,
+            id: link_state.id,
+            reactor: link_state.reactor,
+            egress: io.egress().clone(),
+            headers: registration.headers,
+            traces: registration.protocol >= TRACES_SINCE,
+            one_account: self.rules.one_account,
+            takes_origins: registration.takes_origins,
+            hub: false,
+            cluster: Box::default(),
+            reply_prefix: Box::default(),
+            filter: Filter::default(),
+            name_hash: name_hash(&registration.server_id, HASH_LENGTH),
+            peer: None,
+            responses: None,
+            shown: Shown {
+                account: match &registration.place {
+                    Place::Account(account) => account.clone(),
+                    _ => String::new(),
+                },
+                tls: link_state.secured.clone(),
+                level: link_state.level.clone(),
+                uncompressed: registration.compression.name(),
+                ..Shown::new(
+                    link_state.peer,
+                    registration.server_id.clone(),
+                    registration.server_name.clone(),
+                )
+            },
+        });
+        link.filter.set(filter::Rules::Route(permissions.clone()));
+        link_state.register(io, &link);
+        let encoder = RouteInterestEncoder::new(&registration, permissions.clone());
+        let interest_sender =
+            InterestSender::new(&link_state.server, link_state.reactor, io.egress().clone());
+        self.in_use =
+            Some(Established { link, registration, permissions, encoder, interest_sender });
+        self.follow_accounts(io);
+    }
+
+    /// Applies the current cluster permissions to the interest of both sides.
+    fn apply_permissions(&mut self, io: &mut Io<'_>) {
+        let Some(in_use) = &mut self.in_use else { return };
+        let permissions = self.cluster.settings().permissions();
+        self.interest.forget(|subject| !permissions.exports(subject));
+        in_use.link.filter.set(filter::Rules::Route(permissions.clone()));
+        in_use.encoder.set_permissions(permissions.clone());
+        in_use.permissions = permissions;
+        in_use.interest_sender.repeat();
+        self.notify(io);
+    }
+
+    /// After a reload, closes the route if its password or key is no longer accepted.
+    pub fn reloaded(&mut self, io: &mut Io<'_>) {
+        self.link_state.check_pins(io, self.cluster.tls());
+        let options = self.link_state.server.options();
+        if !self.login.holds_with((&options.cluster.username, &options.cluster.password)) {
+            self.link_state.refuse(
+                io,
+                "Authorization Violation",
+                ClosedState::AuthenticationViolation,
+            );
+        }
+    }
+
+    /// Follows the interest of exactly those accounts that this route carries.
+    fn follow_accounts(&mut self, io: &mut Io<'_>) {
+        let Some(Established { registration, encoder, interest_sender, .. }) = &mut self.in_use
+        else {
+            return;
+        };
+        let settings = self.cluster.settings();
+        let Registration { place, dedicated, .. } = registration;
+        let wanted = |account: &Account| {
+            let has_moved = matches!(place, Place::Pool(_)) && dedicated.contains(&account.name);
+            !has_moved && settings.tells(&account.name, place)
+        };
+        interest_sender.retract(wanted, |account, subscription| {
+            encoder.notify(io.reply(), &account.name, &subscribed(subscription), 0, true);
+        });
+        interest_sender.follow_all(&self.link_state.server, wanted, |_| {});
+    }
+
+    /// Updates the interest of both sides after accounts were added or removed.
+    pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
+        self.interest.accounts_changed(&self.link_state.server);
+        self.follow_accounts(io);
+    }
+
+    /// Sends pending interest changes to the peer.
+    pub fn notify(&mut self, io: &mut Io<'_>) {
+        let Some(Established { encoder, interest_sender, permissions, .. }) = &mut self.in_use
+        else {
+            return;
+        };
+        interest_sender.notify(io, |out, account, change, again| {
+            let (what, count) = (subscribed(change.like), change.counts.here());
+            let repeats = again && count > 0 && permissions.imports(what.subject);
+            encoder.notify(out, &account.name, &what, count, change.known && !repeats)
+        });
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        self.link_state.close(io, reason);
+    }
+
+    /// Handles an expired timer.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_SEND_INTEREST => self.notify(io),
+            TIMER_TLS => self.link_state.tls_overdue(io),
+            TIMER_PING if self.in_use.is_some() => self.link_state.beat(io),
+            _ => {}
+        }
+    }
+
+    /// Parses and handles the commands in the received bytes.
+    pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
+        let bytes = input.bytes();
+        if self.link_state.reason.is_some() {
+            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
+        }
+        self.link_state.on_message();
+        let (mut pos, mut more) = (0, false);
+        let mut received = TrafficBatch::default();
+        loop {
+            match self.parser.next(bytes, &mut pos, &self.rules) {
+                Ok(Some(Op::Message(message))) => {
+                    self.message(fanout, io, input, &message, &mut received);
+                    if !io.within_budget() {
+                        more = true;
+                        break;
+                    }
+                }
+                Ok(Some(op)) => self.operation(io, op),
+                Ok(None) => break,
+                Err(error) => self.link_state.parse_failed(io, &error),
+            }
+            if io.is_closing() || self.login.waits() {
+                break;
+            }
+        }
+        self.interest.flush();
+        self.link_state.count(&received, self.interest.count());
+        self.traffic.settle(Kind::Router);
+        let (out, elsewhere) = fanout.take_traffic();
+        let stats = &self.link_state.server.stats;
+        stats.client_traffic.add(&out);
+        stats.client_traffic.add(&elsewhere);
+        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) | Op::Unsubscribe(what) => {
+                let Some(in_use) = &self.in_use else {
+                    return self.link_state.close(io, ClosedState::ProtocolViolation);
+                };
+                let account = match &in_use.registration.place {
+                    Place::Account(account) => account.as_bytes(),
+                    _ => what.account,
+                };
+                if matches!(op, Op::Unsubscribe(_)) {
+                    return self.interest.unsubscribe(account, &what);
+                }
+                if !in_use.permissions.exports(what.subject) {
+                    return;
+                }
+                if !self.interest.subscribe(&self.link_state.server, &in_use.link, account, &what) {
+                    if self.link_state.server.gateways().is_some() {
+                        // A remote cluster learns this whole cluster's interest from the one server it dials, so
+                        // that server needs the account.
+                        self.interest.fetch_account(&self.link_state.server, account);
+                    }
+                    let (account, subject) =
+                        (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
+                    self.link_state.log(
+                        Level::Debug,
+                        format_args!(
+                            "Unknown account \"{account}\" for remote subject \"{subject}\""
+                        ),
+                    );
+                }
+            }
+            Op::Ping => {
+                io.hand_over_others();
+                io.reply().extend_from_slice(encode::PONG);
+            }
+            Op::Pong => self.pong(io),
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.link_state.log(Level::Error, format_args!("Route Error {text}"));
+                self.link_state.close(io, ClosedState::ParseError);
+            }
+            Op::Connect(json) => match PeerConnect::decode(json) {
+                Ok(connect) => self.connect(io, connect),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) => {
+                    let id = self.id();
+                    self.cluster
+                        .with(&self.link_state.server, |routes, now| routes.info(id, info, now));
+                    self.run_commands(io);
+                }
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            // `A+` and `A-` apply only to gateways.
+            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    fn pong(&mut self, io: &mut Io<'_>) {
+        self.link_state.pong();
+        let id = self.id();
+        self.cluster.with(&self.link_state.server, |routes, now| routes.pong(id, now));
+        self.run_commands(io);
+    }
+
+    fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
+        let options = self.link_state.server.options();
+        let cluster = &options.cluster;
+        let (user, password) = (&cluster.username, &cluster.password);
+        let (tls, secured) = (cluster.tls.as_ref(), self.link_state.secured.as_ref());
+        let by_certificate = certificate_decides(tls, secured, user, &options.routes);
+        let check = self.login.begin_simple(
+            (&connect.user, &connect.pass),
+            (user, password),
+            by_certificate,
+        );
+        let matches = self.link_state.finish_check(io, check);
+        self.connecting = Some(Box::new(connect));
+        if let Some(matches) = matches {
+            self.password_checked(io, matches);
+        }
+    }
+
+    /// Continues the handshake with the result of the credentials check.
+    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
+        let Some(connect) = self.connecting.take() else { return };
+        self.login.end_simple();
+        io.resume();
+        self.rules.connect_pending = false;
+        let id = self.id();
+        self.cluster.with(&self.link_state.server, |routes, now| {
+            routes.connect(id, &connect, matches, now)
+        });
+        self.run_commands(io);
+    }
+
+    fn message(
+        &mut self,
+        fanout: &mut Fanout,
+        io: &mut Io<'_>,
+        input: &mut Input<'_>,
+        message: &link::Message<'_>,
+        received: &mut TrafficBatch,
+    ) {
+        received.in_messages += 1;
+        received.in_bytes += message.payload.len() as i64;
+        let Some(in_use) = &self.in_use else { return };
+        self.interest.flush();
+        let account = match &in_use.registration.place {
+            Place::Account(account) => account.as_bytes(),
+            _ => message.account,
+        };
+        let Some(account) = self.interest.account(&self.link_state.server, account) else { return };
+        let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
+        let mut origin = Origin {
+            kind: Kind::Router,
+            id: self.link_state.id,
+            echo: true,
+            spoke: false,
+            cluster: message.origin,
+            queues: &queues,
+            redirected: false,
+            mapped: false,
+            identified: false,
+            client: None,
+        };
+        let (start, len) = (message.payload_start, message.payload_crlf.len());
+        let (subject, route, reply) = match shown_subject(message.reply) {
+            None => (message.subject, None, message.reply),
+            // A JetStream delivery is routed by its deliver subject but shows the original subject.
+            Some((reply, subject)) => (subject, Some(message.subject), reply),
+        };
+        let (reply, far_reply) =
+            account.take_far_reply(|hash| self.link_state.server.gateway_to(hash), reply, None);
+        let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
+        let tail = if plain { tail_of(input.bytes(), message) } else { None };
+        let mut message = Message {
+            subject,
+            route,
+            reply,
+            far_reply,
+            header_len: message.header_len as usize,
+            digits: Some(message.into()),
+            payload_crlf: message.payload_crlf,
+            tail,
+        };
+        let mut share = || input.slice(start, len);
+        if message.routed_by().starts_with(b"_GR_.") {
+            // The reply to a request that a client of this server has sent to another cluster.
+            let server = &self.link_state.server;
+            let Some(ReplyRoute::Here(subject)) =
+                server.gateways().map(|gateways| gateways.leads(server, message.routed_by()))
+            else {
+                return;
+            };
+            message = message.routed_to(subject);
+            origin.redirected = true;
+        }
+        if may_be_traced(&message) {
+            let account = account.clone();
+            let original = message.subject;
+            // The route's import permissions apply to the trace destination.
+            let may_publish = |to: &[u8]| in_use.permissions.imports(to);
+            self.link_state.deliver_traced(
+                fanout,
+                io,
+                &account,
+                &origin,
+                &message,
+                original,
+                may_publish,
+                &mut share,
+            );
+        } else {
+            fanout.deliver(io.stager, account, &origin, &message, &mut share);
+        }
+        self.traffic.add(account, Kind::Router, message.len());
+    }
+
+    /// Decides whether to retry or close after the write deadline passed.
+    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+        let configured = self.link_state.server.options().cluster.write_timeout;
+        self.link_state.write_deadline(bytes, chunks, progress, configured)
+    }
+
+    /// Logs that a slow consumer has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        self.link_state.recovered(recovery);
+    }
+
+    /// Cleans up after the connection has closed.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some(in_use) = self.in_use.take() {
+            in_use.interest_sender.end();
+        }
+        io.hand_over_now();
+        self.link_state.ended(cause);
+        self.cluster.closed(&self.link_state.server, self.id());
+        if let Some(dialed) = &self.dialed {
+            // The TLS handshake has failed, so the engine has not heard of this connection.
+            self.cluster
+                .with(&self.link_state.server, |routes, now| routes.dial_failed(&dialed.dial, now));
+        }
+    }
+}
+
+/// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers.
+pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+    // Behind a gateway, the reply of a consumer that is new has the way back in front.
+    let ack = routed_reply(reply).map_or(reply, |far| far.subject);
+    if !ack.starts_with(b"$JS.ACK.") {
+        return None;
+    }
+    let at = memchr::memchr_iter(b'@', ack).find(|at| {
+        ack.get(..*at).is_some_and(|before| memchr::memchr_iter(b'.', before).count() >= 8)
+    })?;
+    let at = reply.len() - ack.len() + at;
+    let (before, shown) = (reply.get(..at)?, reply.get(at + 1..)?);
+    (!shown.is_empty()).then_some((before, shown))
+}
+
+/// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent them.
+pub fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
+    let start = message.payload_start;
+    parser::line::tail(
+        input,
+        message.reply,
+        if message.header_len > 0 { message.header_digits } else { &[] },
+        message.size_digits,
+        start..start + message.payload_crlf.len(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_reply_of_a_consumer_carries_a_subject_to_show() {
+        let ack = "$JS.ACK.S.C.1.2.3.4.5";
+        let shown = |reply: &str| {
+            shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()))
+        };
+        assert_eq!(shown(&format!("{ack}@a@b")), Some((ack.len(), b"a@b".to_vec())));
+        assert_eq!(shown("$JS.ACK.S@x.C.1.2.3.4.5@foo"), Some((ack.len() + 2, b"foo".to_vec())));
+        let far = format!("_GR_.aaaaaa.bbbbbb.{ack}");
+        assert_eq!(shown(&format!("{far}@foo")), Some((far.len(), b"foo".to_vec())));
+        for plain in [ack, "$JS.ACK.S@x.C.1.2.3.4.5", "inbox.a.b.c.d.e.f.g.h@foo", ""] {
+            assert_eq!(shown(plain), None, "{plain}");
+        }
+    }
+}

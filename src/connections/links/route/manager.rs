@@ -1,0 +1,476 @@
+//! All routes of this server: the route engine behind a lock, and the thread that runs its timers.
+//!
+//! Connections call [`Cluster::with`] during the handshake and when they close, never for a message. The engine's
+//! orders for other connections are carried out by their reactors ([`Message::RunCommands`]).
+
+use crate::base::advertise::connect_urls;
+use crate::base::config::options::Options;
+use crate::base::config::options::auth::SubjectPermission;
+use crate::base::config::options::compression::{CompressionMode, CompressionOptions};
+use crate::base::config::url::Url;
+use crate::base::info::{RUNTIME, VERSION};
+use crate::base::process::host::interface_addresses;
+use crate::connections::links::dial::is_reported;
+use crate::connections::links::dial::{DIAL_TIMEOUT, dial};
+use crate::connections::links::gateway::manager::Gateways;
+use crate::connections::links::tls::LinkTls;
+use crate::connections::server::ServerConnections;
+use crate::connections::worker::Message;
+use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
+use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
+use cluster::links::routes::{Command, Dial, Effect, Peer, Routes, Settings};
+use cluster::links::{ConnectionId, Endpoint};
+use eventloop::{TcpStream, Token};
+use parking_lot::{Condvar, Mutex, RwLock};
+use parser::compat::json_read::SubjectLists;
+use parser::link::Info;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+/// The protocol level that this server announces to peers: it supports accounts and message tracing.
+pub const LINK_PROTOCOL: i64 = 3;
+
+/// The first protocol level with message tracing.
+pub const TRACES_SINCE: i64 = 3;
+
+struct Engine {
+    routes: Routes,
+    /// The reactor index and token of each connection.
+    places: HashMap<ConnectionId, (usize, Token)>,
+    /// When the timer thread next wakes up.
+    wakes_at: Option<Duration>,
+    stopped: bool,
+}
+
+/// The route state that all route connections of this server share.
+pub struct Cluster {
+    engine: Mutex<Engine>,
+    changed: Condvar,
+    started: Instant,
+    /// Where this server listens for routes.
+    address: SocketAddr,
+    /// The number of registered routes.
+    connected: AtomicUsize,
+    /// The client URLs of the other servers: for the client port, and for WebSocket.
+    peer_urls: Mutex<[BTreeSet<String>; 2]>,
+    settings: RwLock<Arc<Settings>>,
+    tls: RwLock<Option<Arc<LinkTls>>>,
+}
+
+/// A route that was dialed, on its way to a reactor.
+pub struct Dialed {
+    /// The engine's dial request.
+    pub dial: Dial,
+    /// The name that was dialed.
+    pub name: String,
+}
+
+/// Returns the configured compression mode, or `unset` if there is none.
+pub fn mode(options: &CompressionOptions, unset: Mode) -> Mode {
+    match options.mode {
+        CompressionMode::Unset | CompressionMode::Named(_) => unset,
+        CompressionMode::NotSupported => Mode::NotSupported,
+        CompressionMode::Off => Mode::Off,
+        CompressionMode::Accept => Mode::Accept,
+        CompressionMode::S2Auto => Mode::Auto,
+        CompressionMode::S2Uncompressed => Mode::Uncompressed,
+        CompressionMode::S2Fast => Mode::Fast,
+        CompressionMode::S2Better => Mode::Better,
+        CompressionMode::S2Best => Mode::Best,
+    }
+}
+
+/// Returns the round-trip time thresholds for `s2_auto`, configured or default.
+pub fn thresholds(options: &CompressionOptions) -> Vec<Duration> {
+    let nanos = options.rtt_thresholds.iter().map(|t| u64::try_from(t.as_nanos()).unwrap_or(0));
+    let configured: Vec<Duration> = nanos.map(Duration::from_nanos).collect();
+    if configured.is_empty() { DEFAULT_THRESHOLDS.to_vec() } else { configured }
+}
+
+fn endpoint(url: &Url) -> Endpoint {
+    let user = url.user.as_ref().map(|user| {
+        let password = user.password.as_ref().map_or("", |password| password.expose());
+        (user.name.clone(), password.to_owned())
+    });
+    Endpoint { address: url.host.clone(), user }
+}
+
+fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
+    permission.map(|permission| SubjectLists {
+        allow: permission.allow.clone().unwrap_or_default(),
+        deny: permission.deny.clone(),
+    })
+}
+
+/// Where clients can connect to this server.
+fn own_connect_urls(server: &ServerConnections, options: &Options) -> Vec<String> {
+    let port = server.address().map_or(0, |address| address.port());
+    let interfaces = interface_addresses();
+    // The advertised address was validated at startup.
+    connect_urls(&options.client_advertise, &options.host, port, &interfaces)
+        .map(|found| found.urls)
+        .unwrap_or_default()
+}
+
+/// Builds the route engine's settings from the options.
+pub fn settings(server: &ServerConnections, options: &Options, address: SocketAddr) -> Settings {
+    let own = server.info();
+    let cluster = &options.cluster;
+    let (mut host, mut port, mut ip) =
+        (cluster.host.clone(), i64::from(address.port()), String::new());
+    if !cluster.advertise.is_empty()
+        && let Ok(advertised) =
+            crate::base::advertise::parse_host_port(&cluster.advertise, address.port())
+    {
+        (host, port) = advertised;
+        ip = format!("nats-route://{}/", crate::base::advertise::join_host_port(&host, port));
+    }
+    let permissions = cluster.permissions.as_ref();
+    let tls = cluster.tls.is_some();
+    // Peers pass these URLs on to their clients, so `no_advertise` withholds them.
+    let connect_urls =
+        if cluster.no_advertise { Vec::new() } else { own_connect_urls(server, options) };
+    let info = Info {
+        server_id: own.server_id.clone(),
+        server_name: own.server_name.clone(),
+        version: VERSION.to_owned(),
+        proto: LINK_PROTOCOL,
+        go: RUNTIME.to_owned(),
+        host,
+        port,
+        headers: own.headers,
+        auth_required: !cluster.username.is_empty(),
+        tls_required: tls,
+        tls_verify: tls,
+        max_payload: options.max_payload,
+        jetstream: own.jetstream,
+        ip,
+        cluster: if cluster.name.is_empty() { &own.cluster } else { &cluster.name }.clone(),
+        cluster_dynamic: options.cluster.name.is_empty(),
+        domain: own.domain.clone(),
+        leafnode_urls: server
+            .leafnodes()
+            .and_then(|leafnodes| leafnodes.acceptor.as_ref())
+            .filter(|_| !options.leafnode.no_advertise)
+            .map(|acceptor| vec![acceptor.url()])
+            .unwrap_or_default(),
+        connect_urls,
+        ws_connect_urls: server
+            .websocket()
+            .filter(|_| !cluster.no_advertise)
+            .map(|port| port.connect_urls().to_vec())
+            .unwrap_or_default(),
+        gateway_url: server.gateways().map(|gateways| gateways.url()).unwrap_or_default(),
+        import: lists(permissions.and_then(|p| p.import.as_ref())),
+        export: lists(permissions.and_then(|p| p.export.as_ref())),
+        lnoc: true,
+        lnocu: true,
+        ln: true,
+        route_pool_size: cluster.pool_size.max(0),
+        ..Info::default()
+    };
+    let mut pinned_accounts = cluster.pinned_accounts.clone();
+    let system = server.system_account_name();
+    if cluster.pool_size > 0 && !system.is_empty() && !pinned_accounts.contains(&system) {
+        pinned_accounts.push(system);
+    }
+    let user = (!cluster.username.is_empty())
+        .then(|| (cluster.username.clone(), cluster.password.expose().to_owned()));
+    Settings {
+        info,
+        pool_size: cluster.pool_size,
+        pinned_accounts,
+        routes: options.routes.iter().map(endpoint).collect(),
+        user,
+        connect_retries: u32::try_from(cluster.connect_retries).unwrap_or(0),
+        connect_backoff: cluster.connect_backoff,
+        compression: mode(&cluster.compression, Mode::Accept),
+        thresholds: thresholds(&cluster.compression),
+    }
+}
+
+impl Cluster {
+    /// Creates the route state of a server that listens for routes at `address`.
+    pub fn new(
+        settings: Settings,
+        tls: Option<Arc<LinkTls>>,
+        address: SocketAddr,
+        seed: u64,
+    ) -> Cluster {
+        let engine = Engine {
+            routes: Routes::new(settings.clone(), seed),
+            places: HashMap::new(),
+            wakes_at: None,
+            stopped: false,
+        };
+        Cluster {
+            engine: Mutex::new(engine),
+            changed: Condvar::new(),
+            started: Instant::now(),
+            address,
+            connected: AtomicUsize::new(0),
+            peer_urls: Mutex::default(),
+            settings: RwLock::new(Arc::new(settings)),
+            tls: RwLock::new(tls),
+        }
+    }
+
+    /// Where this server listens for routes.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The number of registered routes.
+    pub fn connected(&self) -> usize {
+        self.connected.load(Ordering::Relaxed)
+    }
+
+    /// Calls the engine under its lock, then carries out the resulting effects.
+    pub fn with<R>(
+        &self,
+        server: &Arc<ServerConnections>,
+        call: impl FnOnce(&mut Routes, Duration) -> R,
+    ) -> R {
+        let now = self.started.elapsed();
+        let (result, effects, woken) = {
+            let mut engine = self.engine.lock();
+            let result = call(&mut engine.routes, now);
+            let effects = engine.routes.take_effects();
+            self.connected.store(engine.routes.connection_count(), Ordering::Relaxed);
+            let deadline = engine.routes.deadline();
+            if deadline.is_some_and(|at| engine.wakes_at.is_none_or(|wakes| at < wakes)) {
+                self.changed.notify_one();
+            }
+            let place = |effect: &Effect| match effect {
+                Effect::Wake(id) => engine.places.get(id).copied(),
+                _ => None,
+            };
+            let woken: Vec<(usize, Token)> = effects.iter().filter_map(place).collect();
+            (result, effects, woken)
+        };
+        for (reactor, token) in woken {
+            if let Some(reactor) = server.reactors.get(reactor) {
+                reactor.send(Message::RunCommands(token));
+            }
+        }
+        for effect in effects {
+            match effect {
+                Effect::Wake(_) => {}
+                Effect::Dial(dial, endpoint) => dial_in_thread(server, dial, endpoint),
+                Effect::Joined(_) => {
+                    self.peers_changed(server);
+                    if let Some(gateways) = server.gateways() {
+                        self.announce_gateways(server, gateways);
+                    }
+                }
+                Effect::Left(_) | Effect::Leaving(_) => self.peers_changed(server),
+                Effect::Named(name) => {
+                    server.log.noticef(format_args!("Cluster name updated to {name}"));
+                    server.change_info(|info| info.cluster = name);
+                    if let Some(leafnodes) = server.leafnodes() {
+                        // Hubs know this server's interest by the name of its cluster.
+                        leafnodes.reconnect_all(server);
+                    }
+                }
+                Effect::Gateway(info) => match server.gateways() {
+                    Some(_) if info.gateway_cmd != ANNOUNCES_GATEWAY => {
+                        server.log.errorf(format_args!(
+                            "Unknown command {} from server {}",
+                            info.gateway_cmd, info.server_id
+                        ))
+                    }
+                    Some(gateways) => {
+                        gateways.told_of(&info, false);
+                    }
+                    None => server.log.errorf(format_args!(
+                        "Received information about gateway {:?} from a route, but gateway is not \
+                         configured",
+                        info.gateway
+                    )),
+                },
+            }
+        }
+        result
+    }
+
+    /// Sends the known gateways to the other servers of the cluster.
+    pub fn announce_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
+        let mut lines = Vec::new();
+        for info in gateways.gossip(server) {
+            parser::link::encode::info_line(&mut lines, &info.encode());
+        }
+        if !lines.is_empty() {
+            self.with(server, |routes, _| routes.notify_all(&lines));
+        }
+    }
+
+    /// Sends updated connect URLs to clients, gateways and leafnodes after a server joined or left.
+    fn peers_changed(&self, server: &Arc<ServerConnections>) {
+        if server.gateways().is_some() || server.leafnodes().is_some() {
+            server.reactors.notify_all(|| Message::PeersChanged);
+        }
+        let options = server.options();
+        // Held to the end, so that the INFO of clients is made from the latest list.
+        let mut known = self.peer_urls.lock();
+        let mut urls: [BTreeSet<String>; 2] = Default::default();
+        for peer in self.peers().into_iter().filter(|_| !options.cluster.no_advertise) {
+            urls[0].extend(peer.connect_urls);
+            urls[1].extend(peer.ws_connect_urls);
+        }
+        if urls != *known {
+            let own = own_connect_urls(server, &options);
+            let others: Vec<String> =
+                urls[0].iter().filter(|url| !own.contains(url)).cloned().collect();
+            server.change_info(|info| info.connect_urls = [own, others].concat());
+            server.reactors.notify_all(|| Message::InfoChanged);
+            *known = urls;
+        }
+    }
+
+    /// Returns the client URLs of the other servers, for WebSocket or for the client port.
+    pub fn peer_urls(&self, websocket: bool) -> Vec<String> {
+        let [plain, over_websocket] = &*self.peer_urls.lock();
+        if websocket { over_websocket } else { plain }.iter().cloned().collect()
+    }
+
+    /// Records the reactor and token of a connection.
+    pub fn place(&self, id: ConnectionId, reactor: usize, token: Token) {
+        self.engine.lock().places.insert(id, (reactor, token));
+    }
+
+    /// Removes a closed connection from the engine.
+    pub fn closed(&self, server: &Arc<ServerConnections>, id: ConnectionId) {
+        self.engine.lock().places.remove(&id);
+        self.with(server, |routes, now| routes.closed(id, now));
+    }
+
+    /// The current route settings.
+    pub fn settings(&self) -> Arc<Settings> {
+        self.settings.read().clone()
+    }
+
+    /// The TLS configuration for new handshakes, if routes use TLS.
+    pub fn tls(&self) -> Option<Arc<LinkTls>> {
+        self.tls.read().clone()
+    }
+
+    /// Applies reloaded options.
+    pub fn reconfigure(
+        &self,
+        server: &Arc<ServerConnections>,
+        options: &Options,
+        tls: Option<Arc<LinkTls>>,
+    ) {
+        let settings = settings(server, options, self.address);
+        *self.tls.write() = tls;
+        *self.settings.write() = Arc::new(settings.clone());
+        self.with(server, |routes, now| routes.reconfigure(settings, now));
+        self.peers_changed(server);
+    }
+
+    /// Takes the engine's pending orders for a connection.
+    pub fn take_commands(&self, id: ConnectionId) -> Vec<Command> {
+        self.engine.lock().routes.take_commands(id)
+    }
+
+    /// Returns whether this server solicits the connection's peer, and whether that route is configured.
+    pub fn is_solicited(&self, id: u64) -> (bool, bool) {
+        self.engine.lock().routes.is_solicited(ConnectionId(id))
+    }
+
+    /// Returns what a server of the cluster announced about itself.
+    pub fn peer(&self, server_id: &str) -> Option<Peer> {
+        self.engine.lock().routes.peer(server_id).cloned()
+    }
+
+    /// Announces lame duck mode to the other servers.
+    pub fn lame_duck(&self, server: &Arc<ServerConnections>) {
+        self.with(server, |routes, _| routes.lame_duck());
+    }
+
+    /// The servers of the cluster that this server has routes to.
+    pub fn peers(&self) -> Vec<Peer> {
+        self.engine.lock().routes.peers().cloned().collect()
+    }
+
+    /// Runs the engine's timers until [`Cluster::stop`].
+    pub fn keep_time(&self, server: &Arc<ServerConnections>) {
+        loop {
+            self.with(server, |routes, now| routes.tick(now));
+            let mut engine = self.engine.lock();
+            if engine.stopped {
+                return;
+            }
+            engine.wakes_at = engine.routes.deadline();
+            match engine.wakes_at {
+                None => self.changed.wait(&mut engine),
+                Some(at) => {
+                    let until = self.started + at + Duration::from_millis(1);
+                    let _timed_out = self.changed.wait_until(&mut engine, until);
+                }
+            }
+            engine.wakes_at = Some(Duration::ZERO);
+        }
+    }
+
+    /// Stops dialing and ends the timer thread.
+    pub fn stop(&self) {
+        let mut engine = self.engine.lock();
+        engine.routes.stop();
+        engine.stopped = true;
+        drop(engine);
+        self.changed.notify_all();
+    }
+}
+
+/// Dials another server on a new thread.
+fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpoint) {
+    let (own, again) = (server.clone(), dialed.clone());
+    let thread = std::thread::Builder::new().name("dial".to_owned());
+    let started: io::Result<_> = thread.spawn(move || dial_route(&own, dialed, &endpoint));
+    if let Err(e) = started
+        && let Some(cluster) = server.cluster()
+    {
+        server.log.errorf(format_args!("No thread to connect to a route: {e}"));
+        cluster.with(server, |routes, now| routes.dial_failed(&again, now));
+    }
+}
+
+fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint) {
+    let Some(cluster) = server.cluster() else { return };
+    let name = &endpoint.address;
+    server.log.debugf(format_args!("Trying to connect to route on {name}"));
+    let port = cluster.address.port();
+    let own = interface_addresses();
+    let is_own =
+        |address: &SocketAddr| address.port() == port && own.contains(&address.ip().to_canonical());
+    match dial(name, server.random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
+        Ok((stream, address)) => {
+            let dialed = Box::new(Dialed { dial: wanted, name: name.clone() });
+            let index = server.reactors.choose();
+            match server.reactors.get(index) {
+                Some(reactor) if !server.is_shutting_down() => {
+                    let stream = TcpStream::from_std(stream);
+                    reactor.send(Message::AdoptRoute(dialed, stream, address));
+                }
+                _ => server.reactors.release(index),
+            }
+        }
+        Err(error) => {
+            let attempt = wanted.attempt;
+            let text =
+                format_args!("Error trying to connect to route (attempt {attempt}): {error}");
+            if is_reported(&server.options(), attempt, wanted.again) {
+                server.log.errorf(text);
+            } else {
+                server.log.debugf(text);
+            }
+            cluster.with(server, |routes, now| routes.dial_failed(&wanted, now));
+        }
+    }
+}

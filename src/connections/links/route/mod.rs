@@ -1,0 +1,4 @@
+//! Routes: the connections between the servers of a cluster.
+
+pub mod connection;
+pub mod manager;

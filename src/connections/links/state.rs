@@ -1,0 +1,528 @@
+//! Code that routes, gateways and leafnodes share: logging, TLS, pings, compression and closing.
+
+use super::s2::{Compression, InputBudget};
+use super::tls::LinkTls;
+use crate::base::closed::ClosedState;
+use crate::base::config::options::listen::WriteTimeout;
+use crate::base::logging::{About, ConnectionKind, ConnectionLabel, Level};
+use crate::base::process::errno::error_text;
+use crate::base::tls::TlsState;
+use crate::base::tls::failure::Failure;
+use crate::connections::server::ServerConnections;
+use crate::core::account::{Account, TrafficBatch};
+use crate::core::auth::password::Check;
+use crate::core::delivery::Kind;
+use crate::core::peers::compression;
+use crate::core::peers::link::Link;
+use cluster::links::Reason;
+use cluster::links::compression::{AutoLevel, Mode};
+use cluster::links::heartbeat::{Beat, Heartbeat};
+use eventloop::rustls::CommonState;
+use eventloop::{Cause, DeadlineAction, Io, Recovery};
+use parser::encode;
+use parser::link::ParseError;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
+
+/// A ping may be due.
+pub const TIMER_PING: u8 = 1;
+/// The handshake has timed out.
+pub const TIMER_HANDSHAKE: u8 = 2;
+/// More interest can be sent to the peer.
+pub const TIMER_SEND_INTEREST: u8 = 3;
+
+/// The TLS handshake has timed out.
+pub const TIMER_TLS: u8 = 7;
+
+/// Timeout of the whole handshake, unless another one is configured.
+pub const HANDSHAKE: Duration = Duration::from_secs(10);
+
+/// Accumulates the traffic of one account during a read, to avoid updating shared counters for each message.
+#[derive(Default)]
+pub struct AccountTraffic(Option<(Arc<Account>, TrafficBatch)>);
+
+impl AccountTraffic {
+    /// Counts a message of `bytes` bytes.
+    #[inline]
+    pub fn add(&mut self, account: &Arc<Account>, kind: Kind, bytes: usize) {
+        if !self.0.as_ref().is_some_and(|(last, _)| Arc::ptr_eq(last, account)) {
+            self.settle(kind);
+            self.0 = Some((account.clone(), TrafficBatch::default()));
+        }
+        if let Some((_, batch)) = &mut self.0 {
+            batch.in_messages += 1;
+            batch.in_bytes += bytes as i64;
+        }
+    }
+
+    /// Adds the accumulated traffic to the account's counters. Called when the read ends or the account changes.
+    pub fn settle(&mut self, kind: Kind) {
+        if let Some((account, batch)) = self.0.take() {
+            account.traffic.add(&batch);
+            account.link_traffic.of(kind).add(&batch);
+        }
+    }
+}
+
+/// Returns the login timeout for a configured value. The reference's defaults are replaced: they are too short when
+/// all peers reconnect at once.
+pub fn login_time(configured: Duration) -> Duration {
+    const DEFAULTS: [Duration; 3] =
+        [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(3)];
+    if DEFAULTS.contains(&configured) { HANDSHAKE } else { configured }
+}
+
+/// The state that every kind of connection to another server has.
+pub struct LinkState {
+    /// The server.
+    pub server: Arc<ServerConnections>,
+    /// The index of the reactor that owns the connection.
+    pub reactor: usize,
+    /// The connection's id.
+    pub id: u64,
+    /// The other end of the socket.
+    pub peer: SocketAddr,
+    kind: Kind,
+    label: ConnectionLabel,
+    heart: Heartbeat,
+    /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
+    started: Instant,
+    /// The peer is stale after this long without a response.
+    limiter: Duration,
+    auto: Option<AutoLevel>,
+    is_websocket: bool,
+    /// The level of compression, if there is any.
+    pub level: Option<compression::Level>,
+    /// What may be decompressed until the link is registered.
+    pub input_budget: InputBudget,
+    /// Output was pending when the last PING was sent, so the PONG overstates the round-trip time.
+    pinged_busy: bool,
+    /// The TLS configuration, once the handshake has begun.
+    tls: Option<Arc<LinkTls>>,
+    /// The result of the TLS handshake.
+    pub secured: Option<TlsState>,
+    /// The connection as other threads see it, once it is registered.
+    pub link: Option<Arc<Link>>,
+    /// The close reason, set when closing begins.
+    pub reason: Option<ClosedState>,
+}
+
+/// Maps an engine's close reason to a `ClosedState`.
+pub fn closed_state(reason: Reason) -> ClosedState {
+    match reason {
+        Reason::DuplicateRoute => ClosedState::DuplicateRoute,
+        Reason::WrongPort => ClosedState::WrongPort,
+        Reason::WrongGateway => ClosedState::WrongGateway,
+        Reason::ClusterNameConflict => ClosedState::ClusterNameConflict,
+        Reason::ProtocolViolation => ClosedState::ProtocolViolation,
+        Reason::AuthenticationViolation => ClosedState::AuthenticationViolation,
+        Reason::DuplicateServerName => ClosedState::DuplicateServerName,
+        Reason::RouteRemoved => ClosedState::RouteRemoved,
+        Reason::ClusterNamesIdentical => ClosedState::ClusterNamesIdentical,
+        Reason::MinimumVersionRequired => ClosedState::MinimumVersionRequired,
+    }
+}
+
+/// Converts a duration to the milliseconds that timers take.
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4)
+}
+
+impl LinkState {
+    /// Creates the state of an accepted or dialed connection. It sends a PING every `interval` and allows `max`
+    /// unanswered ones.
+    pub fn new(
+        server: Arc<ServerConnections>,
+        reactor: usize,
+        peer: SocketAddr,
+        kind: Kind,
+        (interval, max): (Duration, i64),
+    ) -> LinkState {
+        let id = server.next_cid();
+        let named = match kind {
+            Kind::Gateway => ConnectionKind::Gateway,
+            Kind::Leaf => ConnectionKind::Leaf,
+            _ => ConnectionKind::Router,
+        };
+        let share = server.random_below(1000) as f64 / 1000.0;
+        let max = u32::try_from(max).unwrap_or(0);
+        LinkState {
+            server,
+            reactor,
+            id,
+            peer,
+            kind,
+            label: ConnectionLabel::new(named, peer, None, id),
+            heart: Heartbeat::new(interval, max, share, Duration::ZERO),
+            started: Instant::now(),
+            limiter: interval.saturating_mul(max.saturating_add(1)),
+            auto: None,
+            is_websocket: false,
+            level: None,
+            input_budget: InputBudget::unlimited(),
+            pinged_busy: false,
+            tls: None,
+            secured: None,
+            link: None,
+            reason: None,
+        }
+    }
+
+    /// Marks the connection as a leafnode over WebSocket.
+    pub fn is_over_websocket(&mut self) {
+        self.is_websocket = true;
+        self.label = ConnectionLabel::new(ConnectionKind::LeafWebSocket, self.peer, None, self.id);
+    }
+
+    /// The kind of connection.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// The kind of connection in lower case, for the log.
+    fn kind_name(&self) -> &'static str {
+        match self.kind {
+            Kind::Gateway => "gateway",
+            Kind::Leaf => "leafnode",
+            _ => "route",
+        }
+    }
+
+    /// The kind of connection, capitalized, for the log.
+    fn title(&self) -> &'static str {
+        match self.kind {
+            Kind::Gateway => "Gateway",
+            Kind::Leaf => "Leafnode",
+            _ => "Router",
+        }
+    }
+
+    /// Writes a line about the connection to the log.
+    pub fn log(&self, level: Level, message: fmt::Arguments<'_>) {
+        let about = About { ..self.label.about() };
+        if level != Level::Debug || self.server.log.debug_enabled() {
+            self.server.log.about(level, &about, format_args!("{} - {message}", self.label));
+        }
+    }
+
+    // ---- TLS ----
+
+    /// Starts the TLS handshake: as the client of the server named `dialed`, otherwise as the server.
+    pub fn start_tls(&mut self, io: &mut Io<'_>, tls: Arc<LinkTls>, dialed: Option<&str>) {
+        let (side, begun) = match dialed {
+            Some(name) => ("client", tls.connect(io, name)),
+            None => ("server", tls.accept(io)),
+        };
+        let kind = self.kind_name();
+        self.log(Level::Debug, format_args!("Starting TLS {kind} {side} handshake"));
+        io.arm(TIMER_TLS, millis(login_time(tls.timeout)));
+        self.tls = Some(tls);
+        if let Err(error) = begun {
+            self.tls_failed(io, &error);
+        }
+    }
+
+    fn say_tls_failed(&self, error: &str) {
+        let kind = self.kind_name();
+        self.log(Level::Error, format_args!("TLS {kind} handshake error: {error}"));
+    }
+
+    fn tls_failed(&mut self, io: &mut Io<'_>, error: &str) {
+        self.say_tls_failed(error);
+        self.close(io, ClosedState::TlsHandshakeError);
+    }
+
+    /// Checks the peer after a completed TLS handshake. Closes the connection and returns `false` if it is rejected.
+    pub fn tls_ended(&mut self, io: &mut Io<'_>, session: &CommonState) -> bool {
+        let Some(tls) = &self.tls else { return false };
+        match tls.secured(session) {
+            Ok(state) => {
+                self.log(Level::Debug, format_args!("TLS handshake complete"));
+                self.secured = Some(state);
+                true
+            }
+            Err(error) => {
+                self.tls_failed(io, &error);
+                false
+            }
+        }
+    }
+
+    /// Closes a connection whose TLS handshake takes too long.
+    pub fn tls_overdue(&mut self, io: &mut Io<'_>) {
+        if self.secured.is_none() {
+            self.tls_failed(io, &Failure::timeout().text);
+        }
+    }
+
+    /// Closes the connection if `tls` pins keys and the peer's key is not among them.
+    pub fn check_pins(&mut self, io: &mut Io<'_>, tls: Option<Arc<LinkTls>>) {
+        if tls.zip(self.secured.as_ref()).is_some_and(|(tls, state)| !tls.accepts_key(state)) {
+            self.close(io, ClosedState::TlsHandshakeError);
+        }
+    }
+
+    // ---- the handshake ----
+
+    /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an accepted peer; a
+    /// dialed one becomes stale like any peer that does not respond.
+    pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
+        io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.limiter.min(HANDSHAKE), login_time)));
+    }
+
+    /// Registers the link with the server and starts pinging.
+    pub fn register(&mut self, io: &mut Io<'_>, link: &Arc<Link>) {
+        // The handshake took about one round trip, which is all that is known until the first PONG.
+        link.shown.set_round_trip(self.heart.round_trip().unwrap_or(self.started.elapsed()));
+        self.server.links.add(link.clone());
+        self.link = Some(link.clone());
+        self.input_budget.set(u64::MAX);
+        self.start_pings(io);
+    }
+
+    /// Closes a connection whose handshake timed out. `awaits_connect` means that the peer's CONNECT is missing.
+    pub fn handshake_overdue(&mut self, io: &mut Io<'_>, awaits_connect: bool) {
+        if self.link.is_some() {
+            return;
+        }
+        if self.tls.is_some() && self.secured.is_none() {
+            return self.tls_failed(io, &Failure::timeout().text);
+        }
+        let (text, reason) = if awaits_connect {
+            ("Authentication Timeout", ClosedState::AuthenticationTimeout)
+        } else {
+            ("Stale Connection", ClosedState::StaleConnection)
+        };
+        encode::error_line(io.reply(), text.as_bytes());
+        self.close(io, reason);
+    }
+
+    // ---- compression ----
+
+    /// Compresses both directions from now on. With `thresholds`, the level follows the round-trip time.
+    pub fn compress(&mut self, io: &mut Io<'_>, mode: Mode, thresholds: Option<Vec<Duration>>) {
+        let level = compression::Level::new(self.choose_level(mode, thresholds));
+        if self.is_websocket {
+            // Compression wraps the WebSocket frames, not their payload.
+            let has_spoken = !io.reply().is_empty();
+            let layer = Compression::below(level.clone(), has_spoken);
+            io.add_layer_below(Box::new(layer.within(self.input_budget.clone())));
+        } else {
+            // Output written so far must stay uncompressed, and may still be waiting for TLS.
+            let first = std::mem::take(io.reply());
+            let layer = Compression::new(level.clone(), first);
+            io.add_layer(Box::new(layer.within(self.input_budget.clone())));
+        }
+        self.level = Some(level);
+    }
+
+    /// Changes the compression level. With `thresholds`, it follows the round-trip time.
+    pub fn change_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) {
+        let mode = self.choose_level(mode, thresholds);
+        if let Some(level) = &self.level {
+            level.set(mode);
+        }
+    }
+
+    fn choose_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) -> Mode {
+        let round_trip = self.heart.round_trip().unwrap_or_default();
+        self.auto = thresholds.map(|thresholds| AutoLevel::new(thresholds, round_trip));
+        self.auto.as_ref().map_or(mode, AutoLevel::level)
+    }
+
+    // ---- pings ----
+
+    /// Arms the ping timer.
+    fn start_pings(&self, io: &mut Io<'_>) {
+        let now = self.started.elapsed();
+        io.arm(TIMER_PING, millis(self.heart.next().saturating_sub(now)) + 1);
+    }
+
+    /// Sends a PING.
+    pub fn ping(&mut self, io: &mut Io<'_>) {
+        self.heart.pinged(self.started.elapsed());
+        self.pinged_busy = io.egress().pending_bytes() > 0;
+        io.reply().extend_from_slice(encode::PING);
+    }
+
+    /// Handles the ping timer: sends a PING if one is due, or closes a stale connection.
+    pub fn beat(&mut self, io: &mut Io<'_>) {
+        let title = self.title();
+        match self.heart.due(self.started.elapsed()) {
+            Beat::Wait => {}
+            Beat::Ping => {
+                self.log(Level::Debug, format_args!("{title} Ping Timer"));
+                self.pinged_busy = io.egress().pending_bytes() > 0;
+                io.reply().extend_from_slice(encode::PING);
+            }
+            Beat::Stale => {
+                self.server.stats.stale_connections.count(self.kind);
+                self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
+                encode::error_line(io.reply(), b"Stale Connection");
+                return self.close(io, ClosedState::StaleConnection);
+            }
+        }
+        self.start_pings(io);
+    }
+
+    /// Handles a PONG: updates the round-trip time and the automatic compression level.
+    pub fn pong(&mut self) {
+        self.heart.pong(self.started.elapsed());
+        let Some(time) = self.heart.round_trip() else { return };
+        if let Some(link) = &self.link {
+            link.shown.set_round_trip(time);
+        }
+        if let (Some(auto), Some(level)) = (&mut self.auto, &self.level)
+            && let Some(mode) = auto.measured(time, !self.pinged_busy)
+        {
+            level.set(mode);
+        }
+    }
+
+    // ---- passwords ----
+
+    /// Returns whether a peer's credentials match, or `None` if its password has to be hashed first. The connection then
+    /// pauses until `Notice::PasswordChecked` arrives.
+    pub fn finish_check(&self, io: &mut Io<'_>, check: Check) -> Option<bool> {
+        let hashed = match check {
+            Check::Done(matches) => return Some(matches),
+            Check::Slow(hashed) => hashed,
+        };
+        let (server, reactor, token) = (self.server.clone(), self.reactor, io.egress().token());
+        let notify = move |notice| server.notify(reactor, token, notice);
+        self.server.hash_pool.check_peer(
+            self.peer.ip(),
+            self.id,
+            io.egress().clone(),
+            hashed,
+            notify,
+        );
+        io.pause();
+        None
+    }
+
+    // ---- input ----
+
+    /// Records that the peer sent data.
+    pub fn on_message(&mut self) {
+        self.heart.on_message();
+    }
+
+    /// Counts the traffic of one read and records the peer's current number of subscriptions.
+    pub fn count(&self, received: &TrafficBatch, subscriptions: usize) {
+        self.server.stats.link_traffic.add(received);
+        if let Some(link) = &self.link {
+            let shown = &link.shown;
+            shown.active();
+            shown.subscriptions.store(subscriptions, Ordering::Relaxed);
+            shown.received[0].fetch_add(received.in_messages, Ordering::Relaxed);
+            shown.received[1].fetch_add(received.in_bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// Reports a parse error and closes the connection.
+    pub fn parse_failed(&mut self, io: &mut Io<'_>, error: &ParseError) {
+        if let Some(text) = error.wire_error() {
+            encode::error_line(io.reply(), text.as_bytes());
+        }
+        self.log(Level::Error, format_args!("{error}"));
+        let reason = match error {
+            ParseError::ConnectRequired => ClosedState::AuthenticationViolation,
+            ParseError::MaxControlLine => ClosedState::MaxControlLineExceeded,
+            ParseError::MaxPayload { .. } => ClosedState::MaxPayloadExceeded,
+            _ => ClosedState::ProtocolViolation,
+        };
+        self.close(io, reason);
+    }
+
+    /// Logs invalid JSON from the peer and closes the connection.
+    pub fn bad_json(&mut self, io: &mut Io<'_>, error: &dyn fmt::Display) {
+        self.log(Level::Error, format_args!("{error}"));
+        self.close(io, ClosedState::ProtocolViolation);
+    }
+
+    // ---- closing ----
+
+    /// Logs an error, sends it to the peer and closes the connection.
+    pub fn refuse(&mut self, io: &mut Io<'_>, text: &str, reason: ClosedState) {
+        self.log(Level::Error, format_args!("{text}"));
+        encode::error_line(io.reply(), text.as_bytes());
+        self.close(io, reason);
+    }
+
+    /// Closes the connection; the first reason counts.
+    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
+        let reason = *self.reason.get_or_insert(reason);
+        io.close(!reason.skips_flush());
+    }
+
+    /// Logs a slow consumer whose write deadline passed, and decides whether to retry or close.
+    pub fn write_deadline(
+        &self,
+        bytes: usize,
+        chunks: usize,
+        progress: bool,
+        configured: WriteTimeout,
+    ) -> DeadlineAction {
+        self.server.stats.slow_consumers.count(self.kind);
+        self.log(
+            Level::Notice,
+            format_args!(
+                "Slow Consumer Detected: WriteDeadline exceeded with {chunks} chunks of {bytes} \
+                 total bytes."
+            ),
+        );
+        let goes_on = progress && configured != WriteTimeout::Close;
+        if goes_on { DeadlineAction::Retry } else { DeadlineAction::Close }
+    }
+
+    /// Logs that a slow consumer has caught up.
+    pub fn recovered(&self, recovery: Recovery) {
+        let Recovery { took_ms, chunks, bytes } = recovery;
+        let (seconds, rest) = (took_ms / 1000, took_ms % 1000);
+        self.log(
+            Level::Notice,
+            format_args!(
+                "Slow Consumer Recovered: Flush took {seconds}.{rest:03}s with {chunks} chunks of \
+                 {bytes} total bytes."
+            ),
+        );
+    }
+
+    /// Logs and unregisters the closed connection. Returns the close reason.
+    pub fn ended(&mut self, cause: &Cause) -> ClosedState {
+        let reason = self.reason.unwrap_or_else(|| match cause {
+            Cause::Tls { error, greeted } => {
+                self.say_tls_failed(&Failure::session(error, *greeted).text);
+                ClosedState::TlsHandshakeError
+            }
+            Cause::Eof | Cause::Requested => ClosedState::ClientClosed,
+            Cause::Read(_) => ClosedState::ReadError,
+            Cause::Layer(error) => {
+                self.log(Level::Error, format_args!("read error: {error}"));
+                ClosedState::ReadError
+            }
+            Cause::Write(error) => {
+                self.log(Level::Debug, format_args!("Error flushing: {}", error_text(error)));
+                ClosedState::WriteError
+            }
+            Cause::SlowConsumerPending => ClosedState::SlowConsumerPendingBytes,
+            Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
+        });
+        self.server.hash_pool.forget(self.peer.ip(), self.id);
+        let link = self.link.take();
+        let name = link.as_ref().map_or("", |link| &link.shown.server_name);
+        let remote = if name.is_empty() { String::new() } else { format!(" - Remote: {name}") };
+        let (title, text) = (self.title(), reason.text());
+        self.log(Level::Notice, format_args!("{title} connection closed: {text}{remote}"));
+        if let Some(link) = link {
+            self.server.links.remove(link.id);
+        }
+        self.server.reactors.release(self.reactor);
+        reason
+    }
+}

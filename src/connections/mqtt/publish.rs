@@ -1,0 +1,925 @@
+//! Publishes from a client, and acknowledgements in both directions.
+//!
+//! A QoS 0 or 1 message goes to subscribers at once. With QoS 1 it is also stored for interested sessions, and
+//! JetStream's thread writes the PUBACK once it is stored. A QoS 2 message is staged in a stream until its PUBREL,
+//! then stored for subscribers, and only then removed from staging. If the server stops in between, the client
+//! resends PUBREL, and the message id prevents a second stored copy.
+
+use super::api::{self, ApiResponse, code};
+use super::connection::{Connection, ReactorContext, Will};
+use super::message::{self, MessageProperties, Published};
+use super::names::{
+    IdHash, MESSAGES_PREFIX, RETAINED_PREFIX, STAGED as STAGED_STREAM, staging_prefix,
+};
+use super::receiver::{
+    RELEASED, RELEASED_STORED, RELEASING, RETAINED, STAGED, STORED, STORED_TWICE, UNSTAGED,
+    is_overloaded,
+};
+use super::retained::NewRetained;
+use super::sessions::{DelayedWill, Prepared};
+use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
+use super::trace;
+use crate::base::closed::ClosedState;
+use crate::connections::client::{Client, is_reserved_reply};
+use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
+use crate::core::auth::read_permissions;
+use crate::core::delivery::{Message, Origin};
+use bytes::Bytes;
+use eventloop::Io;
+use parser::encode::Decimal;
+use parser::mqtt::topic::{from_subject, to_subject};
+use parser::mqtt::{
+    Ack, Connect, Frame, Packet, PacketError, PacketId, Property, Publish, QoS, Reason, Version,
+    decode, encode, packet_type,
+};
+use smallvec::SmallVec;
+use std::borrow::Cow;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+/// The topic that was published to last, and its subjects.
+#[derive(Default)]
+pub(super) struct Target {
+    topic: String,
+    subject: Vec<u8>,
+    /// The subject before a mapping, or empty.
+    original: Vec<u8>,
+    /// The subject under which QoS 1 and 2 messages are stored.
+    stored: Vec<u8>,
+    mappings: Option<Arc<Mappings>>,
+}
+
+/// State that only publishing clients need; it is allocated on the first write.
+pub(super) struct Lazy<T>(Option<Box<T>>);
+
+impl<T> Default for Lazy<T> {
+    fn default() -> Lazy<T> {
+        Lazy(None)
+    }
+}
+
+/// The value that a `Lazy` has before the first write.
+pub(super) trait Untouched: Default + 'static {
+    /// Returns the shared default value.
+    fn untouched() -> &'static Self;
+}
+
+impl Untouched for Target {
+    fn untouched() -> &'static Target {
+        static NONE: Target = Target {
+            topic: String::new(),
+            subject: Vec::new(),
+            original: Vec::new(),
+            stored: Vec::new(),
+            mappings: None,
+        };
+        &NONE
+    }
+}
+
+impl Untouched for Staged {
+    fn untouched() -> &'static Staged {
+        static NONE: Staged = Staged {
+            is_used: false,
+            pubrels: Vec::new(),
+            released: Vec::new(),
+            received: Vec::new(),
+            is_registered: false,
+        };
+        &NONE
+    }
+}
+
+impl<T: Untouched> Deref for Lazy<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        match &self.0 {
+            Some(there) => there,
+            None => T::untouched(),
+        }
+    }
+}
+
+impl<T: Untouched> DerefMut for Lazy<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.0.get_or_insert_default()
+    }
+}
+
+impl Lazy<Target> {
+    /// Refreshes the account's mappings, if the client has ever published.
+    pub fn look_again(&mut self, client: &Client) {
+        if let Some(target) = &mut self.0 {
+            target.look_at(client);
+        }
+    }
+
+    /// Allocates the target and loads the mappings on the first publish.
+    fn begin(&mut self, client: &Client) {
+        if self.0.is_none() {
+            self.look_at(client);
+        }
+    }
+}
+
+impl Target {
+    /// Looks up the account's mappings, which may have changed.
+    fn look_at(&mut self, client: &Client) {
+        let mappings = client.current_mappings();
+        if mappings.is_some() || self.mappings.is_some() {
+            // Weighted mappings choose at random, so the cached subject cannot be reused.
+            self.topic.clear();
+        }
+        self.mappings = mappings;
+    }
+
+    fn set(&mut self, topic: &str, random: impl FnMut() -> u32) -> Result<(), PacketError> {
+        if !self.topic.is_empty() && self.topic == topic {
+            return Ok(());
+        }
+        self.topic.clear();
+        self.original.clear();
+        let subject = to_subject(topic)?;
+        let subject = subject.as_bytes();
+        self.subject.clear();
+        let mapped = match &self.mappings {
+            Some(mappings) => mappings.map_into(subject, random, &mut self.subject),
+            None => Mapped::Unchanged,
+        };
+        if mapped == Mapped::Unchanged {
+            self.subject.clear();
+            self.subject.extend_from_slice(subject);
+        } else {
+            self.original.extend_from_slice(subject);
+        }
+        self.finish(topic);
+        Ok(())
+    }
+
+    fn finish(&mut self, topic: &str) {
+        self.stored.clear();
+        self.stored.extend_from_slice(MESSAGES_PREFIX.as_bytes());
+        self.stored.extend_from_slice(&self.subject);
+        self.topic.push_str(topic);
+    }
+
+    /// Creates a target for an already mapped subject, such as that of a released message.
+    fn of_subject(subject: &[u8]) -> Target {
+        let topic = from_subject(&String::from_utf8_lossy(subject)).into_owned();
+        let mut target = Target { subject: subject.to_vec(), ..Target::default() };
+        target.finish(&topic);
+        target
+    }
+}
+
+/// The state of QoS 2 messages in flight.
+#[derive(Default)]
+pub(super) struct Staged {
+    /// This connection may have staged messages that are not yet released.
+    pub is_used: bool,
+    /// The packet id of each PUBREL that awaits its PUBCOMP, repetitions included.
+    pubrels: Vec<PacketId>,
+    /// Released messages that are being stored: packet id, and sequence of the staged copy.
+    released: Vec<(u16, u64)>,
+    /// Packet id and JetStream ack subject of messages whose PUBREC has arrived and whose PUBREL is being stored.
+    received: Vec<(u16, Box<[u8]>)>,
+    /// Whether the session is registered in `Publishers`, so that JetStream's responses reach it.
+    is_registered: bool,
+}
+
+/// PUBREL packets of one client that are handled at a time. Each takes requests to the JetStream API, whose queue all
+/// accounts share.
+const MAX_PUBRELS: usize = 64;
+
+impl Staged {
+    /// Whether the client's packets must wait for PUBCOMPs.
+    pub fn is_full(&self) -> bool {
+        self.pubrels.len() >= MAX_PUBRELS
+    }
+}
+
+/// A reply subject.
+type Reply = SmallVec<[u8; 64]>;
+
+/// A message that is to be delivered.
+struct Publication<'a> {
+    published: Published,
+    payload: &'a [u8],
+    extra: MessageProperties<'a>,
+    /// The reply subject, or empty.
+    reply: &'a [u8],
+    /// The `Nats-Msg-Id` that deduplicates its stored copy.
+    message_id: Option<String>,
+    /// An earlier connection has delivered it to live subscribers; it only needs to be stored.
+    is_delivered: bool,
+}
+
+/// Publishes a message or a JetStream ack. Returns whether any subscriber received it.
+pub(super) fn send(
+    tools: &mut ReactorContext<'_>,
+    io: &mut Io<'_>,
+    account: &Account,
+    subject: &[u8],
+    reply: &[u8],
+    header: &[u8],
+    body: &[u8],
+) -> bool {
+    let message = &mut *tools.message;
+    message.clear();
+    for part in [header, body, b"\r\n"] {
+        message.extend_from_slice(part);
+    }
+    emit(tools, io, account, &Origin::client(0, true), subject, reply, header.len())
+}
+
+/// Publishes what is in `tools.message`.
+fn emit(
+    tools: &mut ReactorContext<'_>,
+    io: &mut Io<'_>,
+    account: &Account,
+    origin: &Origin<'_>,
+    subject: &[u8],
+    reply: &[u8],
+    header_len: usize,
+) -> bool {
+    let payload_crlf = &tools.message[..];
+    let message = Message { reply, header_len, ..Message::plain(subject, payload_crlf) };
+    let mut shared: Option<Bytes> = None;
+    let mut share = || shared.get_or_insert_with(|| Bytes::copy_from_slice(payload_crlf)).clone();
+    tools.fanout.deliver(io.stager, account, origin, &message, &mut share).any
+}
+
+impl Connection {
+    /// Builds the reply subject for a JetStream request of this connection, and starts waiting for the response.
+    fn reply(&mut self, io: &mut Io<'_>, what: u8, id: u16) -> Reply {
+        if !std::mem::replace(&mut self.staged.is_registered, true)
+            && let Some(session) = &self.session
+        {
+            self.hub.publishers.add(session);
+        }
+        if let Some(session) = &self.session {
+            session.sent();
+        }
+        self.await_confirmation(io);
+        let replies = self.peer.as_ref().map_or("", |peer| &peer.names.replies);
+        let mut reply = Reply::new();
+        reply.extend_from_slice(replies.as_bytes());
+        reply.extend_from_slice(b"MS.");
+        reply.extend_from_slice(Decimal::new(self.shared().cid).as_bytes());
+        reply.extend_from_slice(&[b'.', what]);
+        reply.extend_from_slice(Decimal::new(u64::from(id)).as_bytes());
+        reply
+    }
+
+    fn acknowledge(&self, io: &mut Io<'_>, packet: u8, id: PacketId, reason: u8) {
+        if self.trace {
+            let name = match packet {
+                packet_type::PUBACK => "PUBACK",
+                packet_type::PUBREC => "PUBREC",
+                packet_type::PUBREL => "PUBREL",
+                _ => "PUBCOMP",
+            };
+            trace::sent(self.shared(), name, id.get());
+        }
+        let is_v5 = self.peer.as_ref().is_some_and(|peer| peer.version == Version::V5);
+        encode::ack(io.reply(), packet, id, if is_v5 { reason } else { 0 }, &[]);
+    }
+
+    /// Returns the topic of a PUBLISH, resolving or recording its topic alias.
+    fn topic_of<'a>(&mut self, packet: &Publish<'a>) -> Result<Cow<'a, str>, PacketError> {
+        let alias = packet.properties.iter().find_map(|property| match property {
+            Property::TopicAlias(alias) => Some(alias),
+            _ => None,
+        });
+        let (Some(alias), Some(peer)) = (alias, &mut self.peer) else {
+            return Ok(Cow::Borrowed(packet.topic));
+        };
+        let invalid = |text| PacketError::new(Reason::TopicAliasInvalid, text);
+        if alias > super::connection::TOPIC_ALIASES {
+            return Err(invalid("topic alias is larger than the maximum"));
+        }
+        if !packet.topic.is_empty() {
+            peer.aliases.insert(alias, packet.topic.into());
+            return Ok(Cow::Borrowed(packet.topic));
+        }
+        match peer.aliases.get(&alias) {
+            Some(topic) => Ok(Cow::Owned(topic.to_string())),
+            None => Err(invalid("topic alias stands for nothing")),
+        }
+    }
+
+    /// Whether the rate limit allows a packet now; see [`Client::within_rate`]. A malformed packet passes, so that
+    /// it gets its error.
+    pub(super) fn within_rate(&mut self, io: &mut Io<'_>, frame: Frame<'_>) -> bool {
+        let Ok(Packet::Publish(packet)) = decode(frame, self.version(), false) else { return true };
+        let Ok(topic) = self.topic_of(&packet) else { return true };
+        let Ok(subject) = to_subject(&topic) else { return true };
+        // Properties become headers, and count like them.
+        let bytes = frame.body.len().saturating_sub(packet.topic.len());
+        self.client.within_rate(io, subject.as_bytes(), bytes)
+    }
+
+    /// Handles a PUBLISH.
+    pub(super) fn publish(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        packet: &Publish<'_>,
+    ) {
+        let topic = match self.topic_of(packet) {
+            Ok(topic) => topic,
+            Err(error) => return self.refuse_packet(io, &error),
+        };
+        if self.trace {
+            trace::publish(self.shared(), packet, &topic);
+        }
+        self.target.begin(&self.client);
+        if let Err(error) = self.target.set(&topic, || tools.fanout.random_bits()) {
+            return self.refuse_packet(io, &error);
+        }
+        let hash = self.session.as_ref().map(|session| session.hash).filter(|_| self.has_no_local);
+        let publisher = hash.as_ref().map_or(&b""[..], IdHash::as_bytes);
+        let extra = MessageProperties {
+            properties: packet.properties,
+            publisher,
+            ..MessageProperties::default()
+        };
+        let published = Published { qos: packet.qos, retain: packet.retain };
+        own.in_messages += 1;
+        if packet.qos == QoS::ExactlyOnce {
+            return self.stage(tools, own, io, packet, published, extra);
+        }
+        let response = packet.properties.iter().find_map(|property| match property {
+            Property::ResponseTopic(topic) => Some(topic),
+            _ => None,
+        });
+        let reply = match response.map(to_subject).transpose() {
+            Ok(reply) => reply.unwrap_or_default(),
+            Err(error) => return self.refuse_packet(io, &error),
+        };
+        let payload = packet.payload;
+        let publication = Publication {
+            published,
+            payload,
+            extra,
+            reply: reply.as_bytes(),
+            message_id: None,
+            is_delivered: false,
+        };
+        let id = packet.packet_id;
+        let allowed = self.deliver(tools, own, io, &publication, STORED, id);
+        if let (false, Some(id)) = (allowed, id)
+            && !io.is_closing()
+        {
+            self.acknowledge(io, packet_type::PUBACK, id, Reason::NotAuthorized as u8);
+        }
+    }
+
+    /// Delivers a message on the target's subject, and stores it if necessary. Returns `false` if the client may
+    /// not publish there.
+    fn deliver(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        publication: &Publication<'_>,
+        what: u8,
+        id: Option<PacketId>,
+    ) -> bool {
+        let Publication { published, payload, extra, reply, message_id, is_delivered } =
+            publication;
+        let message = &mut *tools.message;
+        message.clear();
+        message::put_header(message, *published, extra);
+        let header_len = message.len();
+        message.extend_from_slice(payload);
+        let size = message.len();
+        message.extend_from_slice(b"\r\n");
+        own.in_bytes += size as i64;
+        let max = self.client.max_payload();
+        if max >= 0 && size as i64 > max {
+            self.too_large(io, size);
+            return true;
+        }
+        let subject = &self.target.subject;
+        let header = message.get(..header_len).unwrap_or_default();
+        let checked = read_permissions::Published { subject, reply, header, body: payload };
+        if !self.client.may_publish(subject)
+            || is_reserved_reply(reply)
+            || self.client.check_request(checked).is_err()
+        {
+            return false;
+        }
+        let (account, shared) = (self.client.account(), self.client.shared());
+        let origin = Origin { client: Some(shared), ..Origin::client(shared.cid, true) };
+        if !is_delivered {
+            emit(tools, io, account, &origin, &self.target.subject, reply, header_len);
+        }
+        let certificate = sparkplug::certificate(&self.target.subject);
+        let mut what = what;
+        if published.retain || certificate == Some(Certificate::Birth) {
+            let target = std::mem::take(&mut self.target);
+            let account = self.client.account().clone();
+            let twice = self.retain(tools, io, &account, &target, publication, id);
+            self.target = target;
+            if twice && what == STORED {
+                what = STORED_TWICE;
+            }
+            // `retain` has overwritten the buffer, so rebuild the message.
+            let message = &mut *tools.message;
+            message.clear();
+            message::put_header(message, *published, extra);
+            message.extend_from_slice(payload);
+            message.extend_from_slice(b"\r\n");
+        }
+        if published.qos > QoS::AtMostOnce {
+            let mut header_len = header_len;
+            if !reply.is_empty() || message_id.is_some() {
+                let message = &mut *tools.message;
+                message.clear();
+                let extra = MessageProperties { response_topic: true, ..*extra };
+                message::put_header(message, *published, &extra);
+                if let Some(id) = message_id {
+                    message.truncate(message.len() - 2);
+                    message.extend_from_slice(format!("Nats-Msg-Id:{id}\r\n\r\n").as_bytes());
+                }
+                header_len = message.len();
+                message.extend_from_slice(payload);
+                message.extend_from_slice(b"\r\n");
+            }
+            let response = match id {
+                Some(id) => self.reply(io, what, id.get()),
+                None => Reply::new(),
+            };
+            let (account, origin) = (self.client.account(), Origin::client(0, true));
+            let stored = &self.target.stored;
+            let taken = emit(tools, io, account, &origin, stored, &response, header_len);
+            if !taken && id.is_some() {
+                self.cannot_store(io, "no responders available for request");
+            }
+        }
+        true
+    }
+
+    fn cannot_store(&mut self, io: &mut Io<'_>, error: &str) {
+        let text = format!("unable to store a message: {error}");
+        self.fail(io, ClosedState::ProtocolViolation, Reason::ServerUnavailable, &text);
+    }
+
+    /// Stores a retained message. Returns whether the PUBACK must also wait for this copy.
+    fn retain(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        account: &Account,
+        target: &Target,
+        publication: &Publication<'_>,
+        id: Option<PacketId>,
+    ) -> bool {
+        let is_birth = sparkplug::certificate(&target.subject) == Some(Certificate::Birth);
+        let Publication { published, payload, extra, .. } = publication;
+        if is_birth && published.retain {
+            // Sparkplug forbids the retain flag on a birth message.
+            return false;
+        }
+        let subject = String::from_utf8_lossy(&target.subject);
+        let (subject, topic) = if is_birth {
+            (format!("{KEPT_SUBJECT}{subject}"), format!("{KEPT_TOPIC}{}", target.topic))
+        } else {
+            (subject.into_owned(), target.topic.clone())
+        };
+        if is_birth && !payload.is_empty() {
+            send(tools, io, account, subject.as_bytes(), b"", b"", payload);
+        }
+        let mut header = Vec::new();
+        let new = NewRetained {
+            topic: &topic,
+            qos: published.qos,
+            origin: &self.hub.server_hash,
+            source: self.client.user_name(),
+            extra: MessageProperties { response_topic: true, ..*extra },
+        };
+        new.put_header(&mut header, payload.is_empty());
+        let stored = format!("{RETAINED_PREFIX}{subject}");
+        if payload.is_empty() {
+            let names = self.peer.as_ref().map(|peer| peer.names.clone());
+            let reply = names.map_or(String::new(), |names| self.hub.removal_reply(&names));
+            send(tools, io, account, stored.as_bytes(), reply.as_bytes(), &header, b"");
+            return false;
+        }
+        let waits = published.qos == QoS::AtLeastOnce && id.is_some();
+        let packet = id.filter(|_| waits).map_or(0, PacketId::get);
+        if waits && let Some(session) = &self.session {
+            session.await_both(packet);
+        }
+        // A will requests no response, since its connection is gone.
+        let reply =
+            match self.session.is_some() && (id.is_some() || published.qos == QoS::AtMostOnce) {
+                true => self.reply(io, RETAINED, packet),
+                false => Reply::new(),
+            };
+        send(tools, io, account, stored.as_bytes(), &reply, &header, payload);
+        waits
+    }
+
+    // ---- QoS 2 from the client ----
+
+    fn staging_subject(&self, id: PacketId) -> String {
+        let client_id = self.peer.as_ref().map_or("", |peer| &peer.client_id);
+        format!("{}{id}", staging_prefix(client_id))
+    }
+
+    /// Stores a message until it is released.
+    fn stage(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        packet: &Publish<'_>,
+        published: Published,
+        extra: MessageProperties<'_>,
+    ) {
+        let Some(id) = packet.packet_id else { return };
+        let mut header = Vec::new();
+        let extra = MessageProperties { response_topic: true, ..extra };
+        let (subject, original) = (&self.target.subject, &self.target.original);
+        message::put_staged_header(&mut header, published, subject, original, &extra);
+        let size = header.len() + packet.payload.len();
+        own.in_bytes += size as i64;
+        let max = self.client.max_payload();
+        if max >= 0 && size as i64 > max {
+            return self.too_large(io, size);
+        }
+        self.staged.is_used = true;
+        let subject = self.staging_subject(id);
+        let reply = self.reply(io, STAGED, id.get());
+        let account = self.client.account().clone();
+        let taken = send(tools, io, &account, subject.as_bytes(), &reply, &header, packet.payload);
+        if !taken {
+            self.cannot_store(io, "no responders available for request");
+        }
+    }
+
+    /// Sends a JetStream API request; the response arrives at [`Connection::replied`].
+    fn ask(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        what: u8,
+        id: PacketId,
+        request: &api::Request,
+    ) {
+        let reply = self.reply(io, what, id.get());
+        let api = self.peer.as_ref().map_or("", |peer| &peer.names.api);
+        let subject = format!("{api}{}", request.subject);
+        let mut mapped = Vec::new();
+        let account = self.client.account().clone();
+        let bits = tools.fanout.random_bits();
+        let subject = match account.mappings() {
+            Some(mappings)
+                if mappings.map_into(subject.as_bytes(), || bits, &mut mapped)
+                    != Mapped::Unchanged =>
+            {
+                &mapped
+            }
+            _ => subject.as_bytes(),
+        };
+        if !send(tools, io, &account, subject, &reply, b"", &request.body) {
+            self.cannot_store(io, "no responders available for request");
+        }
+    }
+
+    /// Handles a PUBREL: loads the staged message in order to deliver it.
+    pub(super) fn publish_released(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        ack: &Ack<'_>,
+    ) {
+        if self.trace {
+            trace::received(self.shared(), "PUBREL", ack.packet_id);
+        }
+        let is_repeated = self.staged.pubrels.contains(&ack.packet_id);
+        self.staged.pubrels.push(ack.packet_id);
+        if !is_repeated {
+            let subject = self.staging_subject(ack.packet_id);
+            let request = api::load_last(STAGED_STREAM, &subject);
+            self.ask(tools, io, RELEASED, ack.packet_id, &request);
+        }
+    }
+
+    /// Sends a PUBCOMP for each PUBREL with this id.
+    fn complete(&mut self, io: &mut Io<'_>, id: PacketId, reason: u8) {
+        let (was_full, before) = (self.staged.is_full(), self.staged.pubrels.len());
+        self.staged.pubrels.retain(|other| *other != id);
+        for _ in self.staged.pubrels.len()..before {
+            self.acknowledge(io, packet_type::PUBCOMP, id, reason);
+        }
+        if was_full && !self.is_waiting() {
+            io.resume();
+        }
+    }
+
+    /// Handles a JetStream response that needs a next step.
+    pub(super) fn replied(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        what: u8,
+        id: u16,
+        response: &[u8],
+    ) {
+        if what == RETAINED && id > 0 && is_overloaded(response) {
+            return self.cannot_store(io, "too many requests");
+        }
+        let response = ApiResponse::read(response);
+        if what == RETAINED {
+            if let Err(failure) = response {
+                let account = &self.client.account().name;
+                self.shared().error(format_args!(
+                    "unable to store retained message for account {account:?}: {failure}"
+                ));
+            }
+            return;
+        }
+        let Some(id) = PacketId::new(id) else { return };
+        match (what, response) {
+            (RELEASED, Ok(response)) => match response.message {
+                Some(message) => self.release(tools, own, io, id, &message),
+                None => self.complete(io, id, 0),
+            },
+            (RELEASED, Err(failure)) if failure.is(code::NO_MESSAGE) => {
+                self.complete(io, id, Reason::PacketIdentifierNotFound as u8);
+            }
+            (RELEASED_STORED, Ok(_)) => self.unstage(tools, io, id),
+            (UNSTAGED, _) => self.complete(io, id, 0),
+            // A retransmitted packet is already staged.
+            (STAGED, Err(failure)) if failure.is(code::STORE_FAILED) => {
+                self.acknowledge(io, packet_type::PUBREC, id, 0);
+            }
+            (RELEASING, Ok(_)) => {
+                let received = &mut self.staged.received;
+                let at = received.iter().position(|(packet, _)| *packet == id.get());
+                if let Some(at) = at {
+                    let (_, ack) = received.swap_remove(at);
+                    self.acked(tools, io, &ack);
+                }
+            }
+            (_, Err(failure)) => self.cannot_store(io, &failure.to_string()),
+            _ => {}
+        }
+    }
+
+    /// Delivers a message that was staged.
+    fn release(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        own: &mut TrafficBatch,
+        io: &mut Io<'_>,
+        id: PacketId,
+        staged: &api::StoredMessage,
+    ) {
+        let (header, payload) = (staged.header(), staged.payload());
+        let published = message::published(&header).filter(|p| p.qos == QoS::ExactlyOnce);
+        let (Some(published), Some((subject, _))) = (published, message::staged_subjects(&header))
+        else {
+            let text = "invalid message in QoS2 PUBREL stream";
+            return self.refuse_packet(io, &PacketError::new(Reason::UnspecifiedError, text));
+        };
+        let lines = message::property_lines(&header);
+        let response = message::response_topic(&header).and_then(|topic| to_subject(topic).ok());
+        let hash = self.session.as_ref().map(|session| session.hash.to_string());
+        let publication = Publication {
+            published,
+            payload: &payload,
+            extra: MessageProperties { lines: &lines, ..MessageProperties::default() },
+            reply: response.as_deref().unwrap_or_default().as_bytes(),
+            message_id: Some(format!("{}.{}", hash.unwrap_or_default(), staged.seq)),
+            is_delivered: !self.hub.releases.is_first(self.client.account().id, staged),
+        };
+        self.staged.released.push((id.get(), staged.seq));
+        let released = Lazy(Some(Box::new(Target::of_subject(subject))));
+        let before = std::mem::replace(&mut self.target, released);
+        let allowed = self.deliver(tools, own, io, &publication, RELEASED_STORED, Some(id));
+        self.target = before;
+        if !allowed {
+            self.unstage(tools, io, id);
+        }
+    }
+
+    /// Deletes the staged copy of a released message, once the message is stored or denied.
+    fn unstage(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, id: PacketId) {
+        let released = &mut self.staged.released;
+        let at = released.iter().position(|(packet, _)| *packet == id.get());
+        let Some(at) = at else { return };
+        let (_, sequence) = released.swap_remove(at);
+        let request = api::delete_message(STAGED_STREAM, sequence);
+        self.ask(tools, io, UNSTAGED, id, &request);
+    }
+
+    // ---- acknowledgements of the client ----
+
+    /// Acknowledges a delivery to JetStream.
+    fn acked(&mut self, tools: &mut ReactorContext<'_>, io: &mut Io<'_>, ack: &[u8]) {
+        if !ack.is_empty() {
+            let account = self.client.account().clone();
+            send(tools, io, &account, ack, b"", b"", b"");
+        }
+    }
+
+    /// Sends the packets that were waiting for room in the in-flight window.
+    pub(super) fn catch_up(&mut self, io: &mut Io<'_>) {
+        let Some(session) = self.session.clone() else { return };
+        while session.has_deliveries() && session.deliveries().take_waiting(io.reply()) {
+            io.hand_over_now();
+        }
+    }
+
+    /// Handles a PUBACK.
+    pub(super) fn publish_acked(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        ack: &Ack<'_>,
+    ) {
+        if self.trace {
+            trace::received(self.shared(), "PUBACK", ack.packet_id);
+        }
+        let Some(session) = &self.session else { return };
+        let to = session.deliveries().acked(ack.packet_id);
+        if let Some(to) = to {
+            self.acked(tools, io, &to);
+        }
+        self.catch_up(io);
+    }
+
+    /// Handles a PUBREC: the client has received or refused a QoS 2 message.
+    pub(super) fn publish_received(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        ack: &Ack<'_>,
+    ) {
+        let id = ack.packet_id;
+        if ack.is_refusal() {
+            return self.publish_acked(tools, io, ack);
+        }
+        if self.trace {
+            trace::received(self.shared(), "PUBREC", id);
+        }
+        let Some(session) = self.session.clone() else { return };
+        let known = session.deliveries().received(id);
+        let is_known = known.is_some();
+        let to = known.unwrap_or_default();
+        if !self.has_releases {
+            // Without a PUBREL consumer, a stored PUBREL would never be delivered, so send it directly.
+            self.acked(tools, io, &to);
+            let reason = if is_known { 0 } else { Reason::PacketIdentifierNotFound as u8 };
+            return self.acknowledge(io, packet_type::PUBREL, id, reason);
+        }
+        self.staged.received.push((id.get(), to));
+        let reply = self.reply(io, RELEASING, id.get());
+        let account = self.client.account().clone();
+        let subject = session.hash.release_subject();
+        let header = message::release_header(id.get());
+        if !send(tools, io, &account, subject.as_bytes(), &reply, &header, b"") {
+            self.cannot_store(io, "no responders available for request");
+        }
+    }
+
+    /// Handles a PUBCOMP, which frees the packet id.
+    pub(super) fn publish_completed(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        ack: &Ack<'_>,
+    ) {
+        if self.trace {
+            trace::received(self.shared(), "PUBCOMP", ack.packet_id);
+        }
+        let Some(session) = &self.session else { return };
+        let to = session.deliveries().completed(ack.packet_id);
+        if let Some(to) = to {
+            self.acked(tools, io, &to);
+        }
+        self.catch_up(io);
+    }
+
+    // ---- the will ----
+
+    /// Validates and returns the will of a CONNECT.
+    pub(super) fn will(&self, connect: &Connect<'_>) -> Result<Option<Box<Will>>, PacketError> {
+        let Some(will) = &connect.will else { return Ok(None) };
+        to_subject(will.topic)?;
+        let mut header = Vec::new();
+        let extra =
+            MessageProperties { properties: will.properties, ..MessageProperties::default() };
+        message::put_extra(&mut header, &extra);
+        let (mut response, mut delay_ms) = (None, 0);
+        for property in will.properties.iter() {
+            match property {
+                Property::ResponseTopic(topic) => response = Some(topic.into()),
+                Property::WillDelayInterval(seconds) => delay_ms = u64::from(seconds) * 1000,
+                _ => {}
+            }
+        }
+        Ok(Some(Box::new(Will {
+            topic: will.topic.into(),
+            payload: will.message.into(),
+            qos: will.qos,
+            retain: will.retain,
+            header,
+            response,
+            delay_ms,
+        })))
+    }
+
+    /// Charges the will to the rate limits; see [`Client::within_rate`]. That happens at CONNECT, because
+    /// no connection is left to slow down when the will is published.
+    pub(super) fn will_within_rate(&mut self, io: &mut Io<'_>) -> bool {
+        let Some(will) = self.peer.as_ref().and_then(|peer| peer.will.as_ref()) else {
+            return true;
+        };
+        let subject = to_subject(&will.topic).unwrap_or_default();
+        let bytes = will.header.len() + will.payload.len();
+        !self.client.prepare_throttle() || self.client.within_rate(io, subject.as_bytes(), bytes)
+    }
+
+    /// Publishes the will of a closed connection, or returns it if it has a delay.
+    pub(super) fn send_will(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+    ) -> Option<DelayedWill> {
+        let peer = self.peer.as_mut()?;
+        let will = peer.will.take()?;
+        let waits = will.delay_ms > 0 && !peer.ends;
+        self.target.begin(&self.client);
+        self.target.set(&will.topic, || tools.fanout.random_bits()).ok()?;
+        let reply = will.response.as_deref().and_then(|topic| to_subject(topic).ok());
+        let published = Published { qos: will.qos, retain: will.retain };
+        let extra = MessageProperties { lines: &will.header, ..MessageProperties::default() };
+        if waits {
+            return self.prepare_will(&will, published, extra);
+        }
+        let publication = Publication {
+            published,
+            payload: &will.payload,
+            extra,
+            reply: reply.as_deref().unwrap_or_default().as_bytes(),
+            message_id: None,
+            is_delivered: false,
+        };
+        let mut own = TrafficBatch::default();
+        // Do not request a response: the connection is gone.
+        self.deliver(tools, &mut own, io, &publication, STORED, None);
+        None
+    }
+
+    fn prepare_will(
+        &mut self,
+        will: &Will,
+        published: Published,
+        extra: MessageProperties<'_>,
+    ) -> Option<DelayedWill> {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let mut header = Vec::new();
+        message::put_header(&mut header, published, &extra);
+        let (size, max) = (header.len() + will.payload.len(), self.client.max_payload());
+        if usize::try_from(max).is_ok_and(|max| size > max) {
+            self.shared().error(format_args!("maximum payload exceeded: {size} vs {max}"));
+            return None;
+        }
+        let (subject, body) = (&self.target.subject, &will.payload);
+        let checked = read_permissions::Published { subject, reply: b"", header: &header, body };
+        if !self.client.may_publish(subject) || self.client.check_request(checked).is_err() {
+            return None;
+        }
+        let payload = will.payload.to_vec();
+        let subject = text(&self.target.subject);
+        let message =
+            |subject| Prepared { subject, header: header.clone(), payload: payload.clone() };
+        let mut messages = Vec::new();
+        if published.retain {
+            let mut header = Vec::new();
+            let new = NewRetained {
+                topic: &will.topic,
+                qos: published.qos,
+                origin: &self.hub.server_hash,
+                source: self.client.user_name(),
+                extra,
+            };
+            new.put_header(&mut header, payload.is_empty());
+            let subject = format!("{RETAINED_PREFIX}{subject}");
+            messages.push(Prepared { subject, header, payload: payload.clone() });
+        }
+        if published.qos > QoS::AtMostOnce {
+            messages.push(message(text(&self.target.stored)));
+        }
+        messages.push(message(subject));
+        Some(DelayedWill { after_ms: will.delay_ms, messages })
+    }
+}

@@ -1,0 +1,514 @@
+//! The state that all MQTT connections share: the port, and the `mqtt` thread, which runs one [`Sessions`] engine
+//! for each account with MQTT clients.
+//!
+//! A connection queues an [`Command`] without blocking, and is not read until a
+//! [`Message::Mqtt`](crate::connections::worker::Message::Mqtt) brings the outcome. That bounds the queue to one
+//! order per connection.
+
+use super::api::delete_message;
+use super::connection::Event;
+use super::message::MessageProperties;
+use super::names::{IdHash, RETAINED, RETAINED_PREFIX, request_info};
+use super::receiver::Receiver;
+use super::record::ConsumerSettings;
+use super::releases::Releases;
+use super::retained::NewRetained;
+use super::session::Publishers;
+use super::sessions::{Command, Effect, Level, Prepared, PublishCheck, Sessions, Settings};
+use crate::base::closed::ClosedState;
+use crate::base::config::options::Options;
+use crate::base::identity::node_hash;
+use crate::base::tls::ServerTls;
+use crate::connections::reactors::Reactors;
+use crate::connections::worker::Message;
+use crate::core::account::{Account, Mapped};
+use crate::core::delivery::Kind;
+use crate::core::internal::{
+    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, Wake,
+};
+use crate::core::server::ServerCore;
+use crate::core::subscription::{Destination, Subscription};
+use parking_lot::{Mutex, RwLock};
+use parser::mqtt::QoS;
+use parser::mqtt::topic::from_subject;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// Defaults of the reference.
+const ACK_WAIT: Duration = Duration::from_secs(30);
+const MAX_ACK_PENDING: u16 = 1024;
+const API_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The low bit of a hub subscription's tag; the other bits hold the account id.
+const ANSWERS: u64 = 0;
+const NOTICES: u64 = 1;
+
+/// A task for the `mqtt` thread.
+enum Task {
+    /// An order from a connection of that account.
+    Order(Arc<Account>, Command),
+    /// The configuration has changed.
+    Consumers(ConsumerSettings),
+    /// User permissions have changed.
+    Review,
+}
+
+/// The subject prefixes that an account's connections use for JetStream requests.
+pub struct Names {
+    /// The prefix of reply subjects.
+    pub replies: String,
+    /// The prefix of API subjects.
+    pub api: String,
+}
+
+/// The MQTT port's settings and the handle to the `mqtt` thread.
+pub struct MqttService {
+    /// For messages to connections.
+    pub reactors: Arc<Reactors>,
+    /// The hash of the server's name.
+    pub server_hash: String,
+    /// The sessions that JetStream's responses to publishes are routed to.
+    pub publishers: Arc<Publishers>,
+    /// QoS 2 messages that were released lately.
+    pub(super) releases: Releases,
+    /// How long JetStream may take to answer, in milliseconds.
+    pub api_timeout_ms: u64,
+    /// Publishes with QoS 2 are rejected.
+    pub reject_qos2_publish: bool,
+    /// Subscriptions with QoS 2 get QoS 1.
+    pub downgrade_qos2_subscribe: bool,
+    max_ack_pending: AtomicU16,
+    address: OnceLock<SocketAddr>,
+    tls: RwLock<Option<Arc<ServerTls>>>,
+    mail: CommandQueue<Task>,
+    /// The consumer settings, read by the `mqtt` thread.
+    consumers: Mutex<ConsumerSettings>,
+    names: Mutex<HashMap<u32, Arc<Names>>>,
+    requests: AtomicU64,
+}
+
+fn consumers(o: &Options) -> ConsumerSettings {
+    let m = &o.mqtt;
+    let ack_wait = match m.ack_wait.as_nanos() {
+        0 => i64::try_from(ACK_WAIT.as_nanos()).unwrap_or(i64::MAX),
+        nanos => nanos,
+    };
+    ConsumerSettings {
+        ack_wait,
+        max_ack_pending: if m.max_ack_pending == 0 { MAX_ACK_PENDING } else { m.max_ack_pending },
+        memory: m.consumer_memory_storage,
+        inactive_threshold: i64::try_from(m.consumer_inactive_threshold.as_nanos())
+            .unwrap_or(i64::MAX),
+    }
+}
+
+impl MqttService {
+    /// Creates the hub, or returns `None` if no MQTT port is configured. `name` is the server's name.
+    pub fn new(
+        o: &Options,
+        name: &str,
+        tls: Option<Arc<ServerTls>>,
+        reactors: Arc<Reactors>,
+    ) -> Option<Arc<MqttService>> {
+        let m = &o.mqtt;
+        if !m.port.is_set() {
+            return None;
+        }
+        let timeout = u64::try_from(m.js_api_timeout.as_nanos() / 1_000_000).unwrap_or(0);
+        let consumers = consumers(o);
+        Some(Arc::new(MqttService {
+            reactors,
+            server_hash: node_hash(name),
+            publishers: Arc::default(),
+            releases: Releases::default(),
+            api_timeout_ms: if timeout == 0 { API_TIMEOUT.as_millis() as u64 } else { timeout },
+            reject_qos2_publish: m.reject_qos2_publish,
+            downgrade_qos2_subscribe: m.downgrade_qos2_subscribe,
+            max_ack_pending: AtomicU16::new(consumers.max_ack_pending),
+            address: OnceLock::new(),
+            tls: RwLock::new(tls),
+            mail: CommandQueue::new(Inbox::new()),
+            consumers: Mutex::new(consumers),
+            names: Mutex::default(),
+            requests: AtomicU64::new(0),
+        }))
+    }
+
+    /// Starts the thread.
+    pub(crate) fn start(self: &Arc<MqttService>, server: &Arc<ServerCore>) -> std::io::Result<()> {
+        let hub = self.clone();
+        let inbox = self.mail.inbox().clone();
+        internal::spawn(server, "mqtt", inbox, move |context| Driver::new(hub, context).run())?;
+        Ok(())
+    }
+
+    /// Records the address that the port listens on.
+    pub(crate) fn listens(&self, address: SocketAddr) {
+        // The port is opened only once, so this cannot fail.
+        let _ = self.address.set(address);
+    }
+
+    /// Where the port listens, once it does.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address.get().copied()
+    }
+
+    /// The TLS configuration for new handshakes, if the port uses TLS.
+    pub fn tls(&self) -> Option<Arc<ServerTls>> {
+        self.tls.read().clone()
+    }
+
+    /// Applies the reloadable options.
+    pub(crate) fn reconfigure(&self, o: &Options, tls: Option<Arc<ServerTls>>) {
+        *self.tls.write() = tls;
+        let consumers = consumers(o);
+        *self.consumers.lock() = consumers;
+        self.max_ack_pending.store(consumers.max_ack_pending, Ordering::Relaxed);
+        // This fails only if the thread has stopped, and then it creates no more consumers.
+        let _ = self.mail.send(Task::Consumers(consumers));
+    }
+
+    /// Has the thread recheck retained messages after user permissions changed.
+    pub(crate) fn review(&self) {
+        // This fails only if the thread has stopped, and then it sends no more retained messages.
+        let _ = self.mail.send(Task::Review);
+    }
+
+    /// The limit of unacknowledged messages per session.
+    pub fn max_ack_pending(&self) -> u16 {
+        self.max_ack_pending.load(Ordering::Relaxed)
+    }
+
+    /// Queues a connection's order for the thread. Returns `false` if the thread has stopped.
+    pub(crate) fn command(&self, account: &Arc<Account>, command: Command) -> bool {
+        self.mail.send(Task::Order(account.clone(), command)).is_ok()
+    }
+
+    /// Returns the subject prefixes for an account's JetStream requests.
+    pub(crate) fn names(&self, options: &Options, account: &Account) -> Arc<Names> {
+        let mut names = self.names.lock();
+        let make = || {
+            let api = match domain(options, &account.name) {
+                Some(domain) => format!("$JS.{domain}.API."),
+                None => "$JS.API.".to_owned(),
+            };
+            Arc::new(Names { replies: format!("$MQTT.JSA.{}.", self.server_hash), api })
+        };
+        names.entry(account.id).or_insert_with(make).clone()
+    }
+
+    /// Returns a reply subject for the removal of a retained message. The response on it triggers the deletion of
+    /// the stored removal marker.
+    pub(crate) fn removal_reply(&self, names: &Names) -> String {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        format!("{}RM.{number}", names.replies)
+    }
+}
+
+/// The domain that an account's sessions are in, if it is configured.
+fn domain(o: &Options, account: &str) -> Option<String> {
+    let own = o.default_js_domain.get(account).filter(|domain| !domain.is_empty());
+    let domain = own.unwrap_or(&o.mqtt.js_domain);
+    (!domain.is_empty()).then(|| domain.clone())
+}
+
+/// The replicas of the streams that hold sessions: as configured, else one for each server of the cluster, three
+/// at most. One route may name many servers, so those that are connected count too.
+fn stream_replicas(o: &Options, server: &ServerCore) -> usize {
+    match usize::try_from(o.mqtt.stream_replicas) {
+        Ok(configured @ 1..) => configured,
+        _ if !o.jetstream.enabled || domain_is_elsewhere(o) => 1,
+        _ => {
+            let routes = server.links.of_kind(Kind::Router);
+            let peers: BTreeSet<&str> =
+                routes.iter().map(|route| &*route.shown.server_name).collect();
+            let connected = 1 + peers.len();
+            connected.max(o.routes.len()).min(3)
+        }
+    }
+}
+
+fn domain_is_elsewhere(o: &Options) -> bool {
+    !o.mqtt.js_domain.is_empty() && o.mqtt.js_domain != o.jetstream.domain
+}
+
+/// An account with its sessions.
+struct Entry {
+    account: Arc<Account>,
+    sessions: Sessions,
+    client: Arc<Client>,
+    names: Arc<Names>,
+    /// The header of requests.
+    info: Vec<u8>,
+    /// Subscriptions that live as long as the thread.
+    _interests: Vec<Interest>,
+}
+
+/// The state of the `mqtt` thread.
+struct Driver {
+    hub: Arc<MqttService>,
+    context: Context,
+    accounts: HashMap<u32, Entry>,
+    started: Instant,
+    /// The start time in milliseconds since the epoch. The engines' clock advances monotonically from it.
+    from: u64,
+}
+
+impl Driver {
+    fn new(hub: Arc<MqttService>, context: Context) -> Driver {
+        let from = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let from = u64::try_from(from.as_millis()).unwrap_or(0);
+        Driver { hub, context, accounts: HashMap::new(), started: Instant::now(), from }
+    }
+
+    fn now(&self) -> u64 {
+        self.from + u64::try_from(self.started.elapsed().as_millis()).unwrap_or(0)
+    }
+
+    fn run(mut self) {
+        loop {
+            let due = self.accounts.values().filter_map(|entry| entry.sessions.next_deadline());
+            let deadline = due
+                .min()
+                .map(|at| self.started + Duration::from_millis(at.saturating_sub(self.from)));
+            if self.context.wait(deadline) == Wake::Closed {
+                return;
+            }
+            let now = self.now();
+            while let Some(batch) = self.context.next_batch() {
+                for message in batch.iter() {
+                    self.received(&message, now);
+                }
+                self.context.settle(batch);
+            }
+            for task in self.hub.mail.take() {
+                match task {
+                    Task::Order(account, command) => {
+                        if let Some(entry) = self.entry(&account) {
+                            entry.sessions.command(command, now);
+                            self.carry_out(account.id);
+                        }
+                    }
+                    Task::Review => self.review(now),
+                    Task::Consumers(consumers) => {
+                        let server = self.context.server();
+                        for entry in self.accounts.values_mut() {
+                            entry.sessions.set_consumers(consumers);
+                            let options = server.options();
+                            let is_configured = options.mqtt.stream_replicas > 0;
+                            entry
+                                .sessions
+                                .set_replicas(stream_replicas(&options, server), is_configured);
+                        }
+                    }
+                }
+            }
+            let is_due = |entry: &Entry| entry.sessions.next_deadline().is_some_and(|at| at <= now);
+            let due: Vec<u32> =
+                self.accounts.iter().filter(|(_, e)| is_due(e)).map(|(id, _)| *id).collect();
+            for id in due {
+                if let Some(entry) = self.accounts.get_mut(&id) {
+                    entry.sessions.tick(now);
+                }
+                self.carry_out(id);
+            }
+        }
+    }
+
+    /// Removes retained messages whose publishers no longer have permission to publish them. Only users in the
+    /// configuration can be looked up by name; others are not checked.
+    fn review(&mut self, now: u64) {
+        let authenticator = self.context.server().authenticator();
+        if !authenticator.has_users() || authenticator.operators().is_some() {
+            return;
+        }
+        for entry in self.accounts.values_mut() {
+            let authenticator = authenticator.clone();
+            let may_publish: PublishCheck = Box::new(move |user, subject| {
+                authenticator.may_user_publish(user, subject.as_bytes())
+            });
+            entry.sessions.review_retained(may_publish, now);
+        }
+        let accounts: Vec<u32> = self.accounts.keys().copied().collect();
+        accounts.into_iter().for_each(|id| self.carry_out(id));
+    }
+
+    /// Returns the sessions of an account, creating them for its first client.
+    fn entry(&mut self, account: &Arc<Account>) -> Option<&mut Entry> {
+        if !self.accounts.contains_key(&account.id) {
+            let entry = self.open(account);
+            self.accounts.insert(account.id, entry?);
+        }
+        self.accounts.get_mut(&account.id)
+    }
+
+    fn open(&mut self, account: &Arc<Account>) -> Option<Entry> {
+        let server = self.context.server().clone();
+        let options = server.options();
+        let hub = &self.hub;
+        let client = Client::new(&server, Kind::Account, account, self.context.inbox());
+        let tag = u64::from(account.id) << 1;
+        let own = format!("$MQTT.JSA.{}", hub.server_hash);
+        let subjects =
+            [(format!("{own}.*.*"), ANSWERS), ("$MQTT.JSA.*.SP.*.*".to_owned(), NOTICES)];
+        let mut interests = Vec::new();
+        for (subject, what) in subjects {
+            // The subjects are valid, and only a full index refuses one.
+            interests.push(client.subscribe(subject.as_bytes(), None, tag | what).ok()?);
+        }
+        let responses = Receiver::Answers(hub.publishers.clone());
+        let subject = format!("{own}.MS.*.*");
+        let to = Destination::Mqtt(Box::new(responses));
+        let subscription = Subscription::new(subject.as_bytes(), None, b"mqtt", to);
+        account.subscribe(&Arc::new(subscription)).ok()?;
+        let domain = domain(&options, &account.name);
+        let explicit = options.default_js_domain.contains_key(&account.name);
+        let session_domain = match &domain {
+            Some(domain) => format!("{domain}."),
+            None if explicit || options.jetstream.domain.is_empty() => String::new(),
+            None => format!("{}.", options.jetstream.domain),
+        };
+        let replicas = options.mqtt.stream_replicas;
+        let settings = Settings {
+            account: account.name.clone(),
+            server: hub.server_hash.clone(),
+            domain,
+            session_domain,
+            replicas: stream_replicas(&options, &server),
+            replicas_configured: replicas > 0,
+            consumers: *hub.consumers.lock(),
+            timeout_ms: hub.api_timeout_ms,
+        };
+        Some(Entry {
+            account: account.clone(),
+            sessions: Sessions::new(settings, server.random_below(u64::MAX)),
+            client,
+            names: hub.names(&options, account),
+            info: request_info(&account.name),
+            _interests: interests,
+        })
+    }
+
+    fn received(&mut self, message: &Received<'_>, now: u64) {
+        let id = u32::try_from(message.tag() >> 1).unwrap_or(0);
+        let Some(entry) = self.accounts.get_mut(&id) else { return };
+        let mut tokens = message.subject.split(|byte| *byte == b'.');
+        let (server, kind) = (tokens.nth(2).unwrap_or_default(), tokens.next().unwrap_or_default());
+        let last = tokens.next_back().unwrap_or_default();
+        let number = std::str::from_utf8(last).ok().and_then(|digits| digits.parse().ok());
+        let is_own = server == self.hub.server_hash.as_bytes();
+        if kind == b"RM" {
+            entry.sessions.marker_stored(message.body, now);
+        } else if is_own {
+            // Responses for session records arrive on both subscriptions; the engine ignores the duplicate.
+            if let Some(number) = number {
+                entry.sessions.replied(number, message.body, now);
+            }
+        } else if message.tag() & 1 == NOTICES
+            && let Some(hash) = tokens.next().and_then(IdHash::parse)
+        {
+            entry.sessions.noticed(hash, message.body, now);
+        }
+        self.carry_out(id);
+    }
+
+    fn carry_out(&mut self, id: u32) {
+        let now = self.now();
+        let server = self.context.server().clone();
+        let Some(entry) = self.accounts.get_mut(&id) else { return };
+        while let Some(effect) = entry.sessions.poll_effect() {
+            match effect {
+                Effect::Ask(number, request) => {
+                    let reply = match request.session {
+                        Some(hash) => format!("{}SP.{hash}.{number}", entry.names.replies),
+                        None => format!("{}{}.{number}", entry.names.replies, request.kind),
+                    };
+                    let subject = match request.subject.starts_with('$') {
+                        true => request.subject,
+                        false => format!("{}{}", entry.names.api, request.subject),
+                    };
+                    let header =
+                        if request.header.is_empty() { &entry.info } else { &request.header };
+                    let sent =
+                        publish(&mut self.context, entry, &subject, &reply, header, &request.body);
+                    if !sent {
+                        entry.sessions.unheard(number, now);
+                    }
+                }
+                Effect::Tell(connection, outcome) => {
+                    let Some(client) = server.client(connection) else { continue };
+                    if let Some(reactor) = self.hub.reactors.get(client.reactor) {
+                        let event = Box::new(Event::Outcome(outcome));
+                        reactor.send(Message::Mqtt(client.token(), event));
+                    }
+                }
+                Effect::Expel(connection, text) => {
+                    let Some(client) = server.client(connection) else { continue };
+                    if let Some(text) = text {
+                        let id = client.with_details(|details| details.mqtt_client.clone());
+                        client.warn(format_args!("{text}: {id:?}"));
+                    }
+                    server.close_client(&client, ClosedState::DuplicateClientId);
+                }
+                Effect::NotifyReplaced { by, old } => {
+                    let Some(client) = server.client(by) else { continue };
+                    let id = client.with_details(|details| details.mqtt_client.clone());
+                    client.warn(format_args!(
+                        "Replacing old client \"mid:{old}\" since both have the same client ID {id:?}"
+                    ));
+                }
+                Effect::Forget(subject) => {
+                    let mut header = Vec::new();
+                    let topic = from_subject(&subject);
+                    let (qos, extra) = (QoS::AtMostOnce, MessageProperties::default());
+                    let origin = &self.hub.server_hash;
+                    let new = NewRetained { topic: &topic, qos, origin, source: "", extra };
+                    new.put_header(&mut header, true);
+                    let reply = self.hub.removal_reply(&entry.names);
+                    let subject = format!("{RETAINED_PREFIX}{subject}");
+                    publish(&mut self.context, entry, &subject, &reply, &header, b"");
+                }
+                Effect::DeleteMarker(sequence) => {
+                    let request = delete_message(RETAINED, sequence);
+                    let subject = format!("{}{}", entry.names.api, request.subject);
+                    publish(&mut self.context, entry, &subject, "", &entry.info, &request.body);
+                }
+                Effect::Publish(messages) => {
+                    for Prepared { subject, header, payload } in messages {
+                        publish(&mut self.context, entry, &subject, "", &header, &payload);
+                    }
+                }
+                Effect::Log(Level::Notice, text) => server.log.noticef(format_args!("{text}")),
+                Effect::Log(Level::Warn, text) => server.log.warnf(format_args!("{text}")),
+            }
+        }
+    }
+}
+
+/// Publishes in the account. Returns whether any subscriber received the message.
+fn publish(
+    context: &mut Context,
+    entry: &Entry,
+    subject: &str,
+    reply: &str,
+    header: &[u8],
+    body: &[u8],
+) -> bool {
+    let mut mapped = Vec::new();
+    let subject = match entry.account.mappings() {
+        Some(mappings) => {
+            let bits = context.publisher.random_bits();
+            match mappings.map_into(subject.as_bytes(), || bits, &mut mapped) {
+                Mapped::Unchanged => subject.as_bytes(),
+                Mapped::Changed | Mapped::Dropped => &mapped,
+            }
+        }
+        None => subject.as_bytes(),
+    };
+    let message = Outgoing { subject, reply: reply.as_bytes(), header, body };
+    context.publisher.publish(&entry.client, &message)
+}

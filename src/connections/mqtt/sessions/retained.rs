@@ -1,0 +1,151 @@
+//! Loading the retained messages for new subscriptions.
+//!
+//! Each subscription queries JetStream, which has the latest state across servers and restarts. A literal filter
+//! takes one request; a wildcard filter first lists the matching subjects. Messages go to the connection in
+//! batches, as fast as it accepts them.
+
+use super::context::{Purpose, SessionContext};
+use super::{ApiResponse, Failure};
+use crate::connections::mqtt::api::{self, Request, code};
+use crate::connections::mqtt::message;
+use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, level_above};
+use crate::connections::mqtt::retained::Retained;
+use ::sublist::subject::subject_has_wildcard;
+use std::collections::VecDeque;
+
+/// The maximum number of requests in flight for one SUBSCRIBE.
+const MAX_OPEN: usize = 64;
+/// The size at which a batch of messages is passed to the connection.
+const BATCH_BYTES: usize = 64 * 1024;
+/// The maximum number of batches that the connection may have outstanding.
+const MAX_BATCHES: usize = 8;
+
+/// Seconds since a message was stored. `now` is in milliseconds.
+fn age(time: &str, now: u64) -> u64 {
+    let stored = time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
+    (now / 1000).saturating_sub(u64::try_from(stored).unwrap_or(0))
+}
+
+/// A message for the filter of that number.
+pub(super) type Found = (usize, String, Retained);
+
+/// The progress of loading retained messages for one SUBSCRIBE.
+#[derive(Default)]
+pub(super) struct RetainedMessages {
+    /// Filters whose subjects are still to be listed, each with its offset.
+    lists: VecDeque<(usize, String, u64)>,
+    /// Those that are being listed.
+    listing: Vec<(usize, String, u64)>,
+    /// Subjects whose messages are to be loaded.
+    subjects: VecDeque<(usize, String)>,
+    ready: Vec<Found>,
+    ready_bytes: usize,
+    /// The number of batches that the connection has not taken yet.
+    batches: usize,
+}
+
+impl RetainedMessages {
+    /// Looks for messages of these filters.
+    pub fn begin<'a>(&mut self, filters: impl Iterator<Item = (usize, &'a str)>) {
+        for (at, filter) in filters {
+            let above = level_above(filter).map(|(_, subject)| subject);
+            for subject in above.into_iter().chain([filter]) {
+                let stored = format!("{RETAINED_PREFIX}{subject}");
+                if subject_has_wildcard(stored.as_bytes()) {
+                    self.lists.push_back((at, stored, 0));
+                } else {
+                    self.subjects.push_back((at, stored));
+                }
+            }
+        }
+    }
+
+    /// Whether there is nothing to look for.
+    pub fn is_done(&self) -> bool {
+        self.lists.is_empty() && self.subjects.is_empty()
+    }
+
+    /// Returns the next request, unless too many requests or batches are outstanding.
+    pub fn next_request(&mut self, open: usize) -> Option<(Purpose, Request)> {
+        if open >= MAX_OPEN || self.batches >= MAX_BATCHES {
+            return None;
+        }
+        if let Some((at, subject)) = self.subjects.pop_front() {
+            return Some((Purpose::Retained(at), api::load_last(RETAINED, &subject)));
+        }
+        let (at, filter, offset) = self.lists.pop_front()?;
+        let request = api::stream_subjects(RETAINED, &filter, offset);
+        self.listing.push((at, filter, offset));
+        Some((Purpose::List(at), request))
+    }
+
+    /// Handles the list of subjects that match a filter.
+    pub fn listed(&mut self, at: usize, response: Result<ApiResponse, Failure>) {
+        let place = self.listing.iter().position(|(filter, ..)| *filter == at);
+        let Some((_, filter, offset)) = place.map(|place| self.listing.remove(place)) else {
+            return;
+        };
+        // Without a list there is nothing to send, which is no reason to end the connection.
+        let Ok(response) = response else { return };
+        let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
+        let next = offset + subjects.len() as u64;
+        if next < response.total && !subjects.is_empty() {
+            self.lists.push_back((at, filter, next));
+        }
+        self.subjects.extend(subjects.into_keys().map(|subject| (at, subject)));
+    }
+
+    /// Handles a loaded message. Returns a warning to log if that fails.
+    pub fn loaded(
+        &mut self,
+        at: usize,
+        response: Result<ApiResponse, Failure>,
+        context: &mut SessionContext,
+    ) -> Option<String> {
+        let stored = match response {
+            Ok(response) => response.message?,
+            Err(failure) if failure.is(code::NO_MESSAGE) => return None,
+            Err(failure) => return Some(format!("error loading retained messages: {failure}")),
+        };
+        let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
+        match Retained::decode(stored.header(), stored.payload()) {
+            Ok(retained) if retained.payload.is_empty() => {
+                // A removal marker that was copied from another stream, or whose server stopped before deleting it.
+                if retained.origin == context.settings.server {
+                    context.delete_marker_later(stored.seq);
+                }
+                None
+            }
+            Ok(mut retained) => {
+                if let Some(expiry) = message::expiry(&retained.header) {
+                    retained.age = age(&stored.time, context.now);
+                    if retained.age >= expiry {
+                        return None;
+                    }
+                }
+                self.ready_bytes += subject.len() + retained.payload.len();
+                self.ready.push((at, subject, retained));
+                None
+            }
+            Err(error) => {
+                Some(format!("failed to load retained message for subject {subject:?}: {error}"))
+            }
+        }
+    }
+
+    /// Records that the connection has taken a batch.
+    pub fn took(&mut self) {
+        self.batches = self.batches.saturating_sub(1);
+    }
+
+    /// Returns the next batch, and whether it is the last one.
+    pub fn take_batch(&mut self, open: usize) -> Option<(Vec<Found>, bool)> {
+        let done = open == 0 && self.is_done();
+        if !done && self.ready_bytes < BATCH_BYTES {
+            return None;
+        }
+        self.ready_bytes = 0;
+        self.batches += usize::from(!done);
+        Some((std::mem::take(&mut self.ready), done))
+    }
+}

@@ -1,0 +1,144 @@
+//! Background sweeps over an account's streams. They remove sessions that should have ended while the server was
+//! down, and retained messages whose publishers have lost the permission to publish them.
+
+use super::context::Purpose;
+use super::{ApiResponse, Effect, Failure, IdHash, Job, Sessions, Task};
+use crate::connections::mqtt::api;
+use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
+use crate::connections::mqtt::record::Record;
+use crate::connections::mqtt::retained::Retained;
+use std::collections::VecDeque;
+
+/// The most sweep requests in flight; low, so that clients come first.
+const MAX_OPEN: usize = 16;
+
+/// Returns whether a user (first argument) may publish to a subject (second).
+pub type PublishCheck = Box<dyn Fn(&str, &str) -> bool + Send>;
+
+/// What is looked for.
+enum SweepTarget {
+    /// Sessions that have ended.
+    Ended,
+    /// Retained messages that are not allowed.
+    Forbidden(PublishCheck),
+}
+
+/// One pass over a stream.
+pub(super) struct Sweep {
+    aim: SweepTarget,
+    /// The offset of the next page of subjects; `None` after the last page.
+    offset: Option<u64>,
+    subjects: VecDeque<String>,
+    open: usize,
+}
+
+impl Sweep {
+    fn new(aim: SweepTarget) -> Sweep {
+        Sweep { aim, offset: Some(0), subjects: VecDeque::new(), open: 0 }
+    }
+
+    fn stream(&self) -> &'static str {
+        match self.aim {
+            SweepTarget::Ended => SESSIONS,
+            SweepTarget::Forbidden(_) => RETAINED,
+        }
+    }
+}
+
+impl Sessions {
+    /// Ends the sessions of this server that a crash has left behind.
+    pub(super) fn sweep_sessions(&mut self) {
+        self.sweeps.push_back(Sweep::new(SweepTarget::Ended));
+        self.sweep();
+    }
+
+    /// The permissions of users have changed: removes retained messages of this server whose publishers may
+    /// not publish them any more.
+    pub fn review_retained(&mut self, validate: PublishCheck, now: u64) {
+        self.context.now = now;
+        if self.has_streams() {
+            self.sweeps.push_back(Sweep::new(SweepTarget::Forbidden(validate)));
+            self.sweep();
+        }
+    }
+
+    /// Resumes the first sweep.
+    fn sweep(&mut self) {
+        while let Some(sweep) = self.sweeps.front_mut() {
+            while sweep.open < MAX_OPEN
+                && let Some(subject) = sweep.subjects.pop_front()
+            {
+                sweep.open += 1;
+                let request = api::load_last(sweep.stream(), &subject);
+                self.context.ask(None, Purpose::Swept, request);
+            }
+            if sweep.open == 0
+                && let Some(offset) = sweep.offset.take()
+            {
+                sweep.open += 1;
+                let filter = match sweep.aim {
+                    SweepTarget::Ended => {
+                        format!("$MQTT.sess.{}*", self.context.settings.session_domain)
+                    }
+                    SweepTarget::Forbidden(_) => format!("{RETAINED_PREFIX}>"),
+                };
+                let request = api::stream_subjects(sweep.stream(), &filter, offset);
+                self.context.ask(None, Purpose::SweptList(offset), request);
+            }
+            if sweep.open > 0 {
+                return;
+            }
+            self.sweeps.pop_front();
+        }
+    }
+
+    /// Handles a response for the running sweep.
+    pub(super) fn swept(&mut self, purpose: Purpose, response: Result<ApiResponse, Failure>) {
+        let Some(sweep) = self.sweeps.front_mut() else { return };
+        sweep.open -= 1;
+        // What cannot be read is left for the next time.
+        let Ok(response) = response else { return self.sweep() };
+        if let Purpose::SweptList(offset) = purpose {
+            let subjects = response.state.and_then(|state| state.subjects).unwrap_or_default();
+            let next = offset + subjects.len() as u64;
+            sweep.offset = (next < response.total && !subjects.is_empty()).then_some(next);
+            sweep.subjects.extend(subjects.into_keys());
+        } else if let Some(message) = response.message {
+            match &sweep.aim {
+                SweepTarget::Ended => self.end_if_left(&message),
+                SweepTarget::Forbidden(validate) => {
+                    let subject = message.subject.strip_prefix(RETAINED_PREFIX).unwrap_or_default();
+                    let retained = Retained::decode(message.header(), message.payload());
+                    let is_forbidden = retained.is_ok_and(|retained| {
+                        retained.origin == self.context.settings.server
+                            && !retained.source.is_empty()
+                            && !retained.payload.is_empty()
+                            && !validate(&retained.source, subject)
+                    });
+                    if is_forbidden {
+                        self.context.effect(Effect::Forget(subject.to_owned()));
+                    }
+                }
+            }
+        }
+        self.sweep();
+    }
+
+    /// Ends a session without a connection that has expired, or is a clean session left behind by this server.
+    fn end_if_left(&mut self, message: &api::StoredMessage) {
+        let Ok(record) = Record::decode(&message.payload()) else { return };
+        let seconds = i64::try_from(self.context.now / 1000).unwrap_or(i64::MAX);
+        let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
+        let is_left = record.clean && record.origin == self.context.settings.server;
+        if !is_left && !expired {
+            return;
+        }
+        let hash = IdHash::of(&record.id);
+        let session = self.sessions.entry(hash).or_default();
+        if session.connection.is_none() {
+            let work = Task::End { has_consumers: true, has_staged: true };
+            session.jobs.push_back(Job { connection: 0, work });
+        }
+        self.advance(hash);
+    }
+}

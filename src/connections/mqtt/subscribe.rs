@@ -1,0 +1,559 @@
+//! SUBSCRIBE and UNSUBSCRIBE.
+//!
+//! A filter has one subscription for live messages, and consumers for QoS 1 and 2 messages. The live subscription
+//! starts at once, but its messages are held back until the retained ones are sent, so that an old state never
+//! follows a new one. The consumers' deliver subjects are subscribed last; until then they keep their messages.
+
+use super::connection::{Connection, TIMER_RETAINED, type_of};
+use super::names::{begins_with_wildcard, level_above};
+use super::receiver::{Filter, Receiver, put_retained};
+use super::record::StoredOptions;
+use super::record::subscription_key;
+use super::retained::Retained;
+use super::sessions::{Consumer, Granted, RequestedFilter, Restored, Subscribe as Wish, Work};
+use super::trace;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::subject::MAX_SUBJECT_BYTES;
+use ahash::RandomState;
+use eventloop::{HOLD_ABOVE_BYTES, Io};
+use parser::compat::quote::quote;
+use parser::mqtt::encode::subscription_ack;
+use parser::mqtt::topic::filter_to_subject;
+use parser::mqtt::{
+    PacketError, PacketId, QoS, Reason, RetainHandling, Subscribe, Unsubscribe, Version,
+    packet_type,
+};
+use std::collections::HashSet;
+use std::sync::Arc;
+
+/// The polling interval for a client that reads retained messages slowly.
+const LOOK_MS: u64 = 10;
+/// The filter prefix of an MQTT 5 shared subscription.
+const SHARED: &str = "$share/";
+/// A sample deliver subject, for permission checks.
+const ANY_DELIVERY: &[u8] = b"$MQTT.sub.any";
+/// The code of 3.1.1 for a filter that is refused.
+const REFUSED: u8 = 0x80;
+/// The filters of one SUBSCRIBE that are served, all in one turn of the reactor; the rest is refused.
+const MAX_FILTERS: usize = 4_096;
+
+/// A filter of the SUBSCRIBE that was sent to the session engine.
+struct PendingRequest {
+    /// Its place in the packet.
+    at: usize,
+    filter: Arc<Filter>,
+    subject: String,
+    group: Option<String>,
+    /// The subscription was made for this packet.
+    is_new: bool,
+    consumers: Vec<Consumer>,
+}
+
+/// A SUBSCRIBE or UNSUBSCRIBE in progress.
+pub(super) struct Subscribing {
+    packet_id: PacketId,
+    codes: Vec<u8>,
+    requested: Vec<PendingRequest>,
+    /// SUBACK was sent; retained messages are still coming.
+    has_reply: bool,
+    /// Another SUBSCRIBE or UNSUBSCRIBE waits for this one to finish.
+    is_awaited: bool,
+}
+
+impl Subscribing {
+    /// Whether packet handling is suspended meanwhile.
+    pub fn holds_packets(&self) -> bool {
+        !self.has_reply || self.is_awaited
+    }
+
+    /// Whether a packet with this first byte must wait for the one in progress.
+    pub fn has_to_wait(first: u8) -> bool {
+        matches!(type_of(first), packet_type::SUBSCRIBE | packet_type::UNSUBSCRIBE)
+    }
+}
+
+/// A topic filter converted to a NATS subject and queue group.
+struct Parsed {
+    subject: String,
+    group: Option<String>,
+}
+
+impl Parsed {
+    fn new(topic: &str, version: Version) -> Result<Parsed, PacketError> {
+        let invalid = |text| PacketError::new(Reason::TopicFilterInvalid, text);
+        let shared = topic.strip_prefix(SHARED).filter(|_| version == Version::V5);
+        let (group, topic) = match shared.map(|rest| rest.split_once('/')) {
+            None => (None, topic),
+            Some(Some((group, topic))) if !group.is_empty() && !topic.is_empty() => {
+                if group.contains(['+', '#']) || group.contains(char::is_whitespace) {
+                    return Err(invalid("invalid name of a shared subscription"));
+                }
+                (Some(group.to_owned()), topic)
+            }
+            Some(_) => return Err(invalid("invalid shared subscription")),
+        };
+        let subject = filter_to_subject(topic)?.into_owned();
+        if subject.len() + group.as_ref().map_or(0, String::len) > MAX_SUBJECT_BYTES {
+            return Err(invalid("topic filter is too long"));
+        }
+        Ok(Parsed { subject, group })
+    }
+
+    /// Its name in the session record.
+    fn key(&self) -> String {
+        subscription_key(self.group.as_deref(), &self.subject)
+    }
+
+    /// Sids and subjects of its subscriptions.
+    fn parts(&self) -> Vec<(String, String)> {
+        let sid = |sid: &str| match &self.group {
+            Some(group) => format!("{SHARED}{group}/{sid}"),
+            None => sid.to_owned(),
+        };
+        let mut parts = vec![(sid(&self.subject), self.subject.clone())];
+        if let Some((above, subject)) = level_above(&self.subject) {
+            parts.push((sid(&above), subject.to_owned()));
+        }
+        parts
+    }
+}
+
+impl Connection {
+    /// Handles a SUBSCRIBE.
+    pub(super) fn subscribe(&mut self, io: &mut Io<'_>, packet: &Subscribe<'_>) {
+        if self.trace {
+            trace::filters(self.shared(), "SUBSCRIBE", packet.filters, packet.packet_id);
+        }
+        let Some(session) = self.session.clone() else { return };
+        let version = session.version;
+        let mut codes = Vec::new();
+        let mut requested = Vec::new();
+        let mut wanted = Vec::new();
+        let refusal = |reason: Reason| match version {
+            Version::V311 => REFUSED,
+            Version::V5 => reason as u8,
+        };
+        for filter in packet.filters.iter() {
+            let at = codes.len();
+            if at >= MAX_FILTERS {
+                if at == MAX_FILTERS {
+                    let text = "too many filters in one SUBSCRIBE, maximum allowed is";
+                    self.shared().error(format_args!("{text} {MAX_FILTERS}"));
+                }
+                codes.push(refusal(Reason::QuotaExceeded));
+                continue;
+            }
+            let mut qos = filter.qos;
+            if qos == QoS::ExactlyOnce && self.hub.downgrade_qos2_subscribe {
+                self.shared().warn(format_args!(
+                    "Downgrading subscription QoS2 to QoS1 for {:?}, as configured",
+                    filter.topic
+                ));
+                qos = QoS::AtLeastOnce;
+            }
+            let parsed = match Parsed::new(filter.topic, version) {
+                Ok(parsed) => parsed,
+                Err(error) => {
+                    let topic = quote(filter.topic.as_bytes());
+                    self.shared().error(format_args!("invalid topic {topic}: {error}"));
+                    codes.push(refusal(error.reason));
+                    continue;
+                }
+            };
+            if parsed.group.is_some() {
+                // A message goes to another member when the first one leaves without acknowledging it, which
+                // QoS 2 forbids [MQTT-4.8.2-5].
+                qos = qos.min(QoS::AtLeastOnce);
+            }
+            // An operator may keep consumers from delivering to a user.
+            let undeliverable = qos > QoS::AtMostOnce && self.client.is_denied(ANY_DELIVERY);
+            if parsed.subject.starts_with(super::names::PREFIX) || undeliverable {
+                codes.push(refusal(Reason::NotAuthorized));
+                continue;
+            }
+            if parsed.group.is_some() && filter.no_local {
+                let text = "No Local is not allowed in a shared subscription";
+                return self.refuse_packet(io, &PacketError::new(Reason::ProtocolError, text));
+            }
+            let (own, is_new) = match self.subscribe_live(&parsed) {
+                Ok(found) => found,
+                Err((denied, text)) => {
+                    self.shared().error(format_args!("{text}"));
+                    let reason = match denied {
+                        true => Reason::NotAuthorized,
+                        false => Reason::UnspecifiedError,
+                    };
+                    codes.push(refusal(reason));
+                    continue;
+                }
+            };
+            let identifier = packet.identifier.unwrap_or(0);
+            own.set(qos, filter.no_local, filter.retain_as_published, identifier);
+            self.has_no_local |= filter.no_local;
+            let retained = parsed.group.is_none()
+                && match filter.retain_handling {
+                    RetainHandling::Always => true,
+                    RetainHandling::IfNew => is_new,
+                    RetainHandling::Never => false,
+                };
+            if retained {
+                session.hold();
+                own.set_new(true);
+            }
+            wanted.push(RequestedFilter {
+                filter: parsed.subject.clone(),
+                qos: qos as u8,
+                options: StoredOptions {
+                    no_local: filter.no_local,
+                    retain_as_published: filter.retain_as_published,
+                    identifier: packet.identifier,
+                },
+                retained,
+                group: parsed.group.clone(),
+            });
+            let Parsed { subject, group } = parsed;
+            requested.push(PendingRequest {
+                at,
+                filter: own,
+                subject,
+                group,
+                is_new,
+                consumers: Vec::new(),
+            });
+            codes.push(qos as u8);
+        }
+        let needs_consumer = wanted.iter().any(|wanted| wanted.qos > 0);
+        let ends = self.peer.as_ref().is_some_and(|peer| peer.ends);
+        let recorded = !ends || needs_consumer || self.has_consumers;
+        self.has_consumers |= needs_consumer;
+        let nothing = wanted.is_empty();
+        let packet_id = packet.packet_id;
+        self.subscribing = Some(Box::new(Subscribing {
+            packet_id,
+            codes,
+            requested,
+            has_reply: false,
+            is_awaited: false,
+        }));
+        if nothing {
+            self.reply_to_subscribe(io);
+            return self.finish_subscribing(io);
+        }
+        io.pause();
+        let receive_maximum = self.peer.as_ref().map_or(u16::MAX, |peer| peer.receive_maximum);
+        if !self.command(Work::Subscribe(Wish { filters: wanted, recorded, receive_maximum })) {
+            io.close(true);
+        }
+    }
+
+    /// Subscribes to live messages. Returns the filter and whether it is new.
+    fn subscribe_live(&mut self, parsed: &Parsed) -> Result<(Arc<Filter>, bool), (bool, String)> {
+        let Some(session) = self.session.clone() else { return Err((false, String::new())) };
+        let parts = parsed.parts();
+        let existing = parts.first().and_then(|(sid, _)| self.live(sid));
+        if let Some((_, filter)) = existing {
+            return Ok((filter, false));
+        }
+        let filter = Arc::new(Filter::new(begins_with_wildcard(&parsed.subject)));
+        let mut made = Vec::new();
+        let queue = parsed.group.as_deref().map(str::as_bytes);
+        for (sid, subject) in &parts {
+            let to = Destination::Mqtt(Box::new(Receiver::Live(session.clone(), filter.clone())));
+            let (subject, sid) = (subject.as_bytes(), sid.as_bytes());
+            match self.client.add_subscription(subject, queue, sid, to, true) {
+                Ok(sub) => made.push(sub),
+                Err(error) => {
+                    made.iter().for_each(|sub| self.client.end_subscription(sub));
+                    return Err(error);
+                }
+            }
+        }
+        Ok((filter, true))
+    }
+
+    /// Returns the live subscription with this sid.
+    fn live(&self, sid: &str) -> Option<(Arc<Subscription>, Arc<Filter>)> {
+        let sub = self.shared().subscription(sid.as_bytes())?;
+        let Receiver::Live(_, filter) = Receiver::of(&sub)? else { return None };
+        let filter = filter.clone();
+        Some((sub, filter))
+    }
+
+    /// Sends SUBACK once the session engine has created the consumers.
+    pub(super) fn subscribed(&mut self, io: &mut Io<'_>, granted: Vec<Granted>, more: bool) {
+        let Some(mut subscribing) = self.subscribing.take() else { return };
+        for (requested, granted) in subscribing.requested.iter_mut().zip(granted) {
+            if let Some(text) = granted.refused {
+                let subject = quote(requested.subject.as_bytes());
+                self.shared().error(format_args!(
+                    "Unable to add JetStream consumer for subscription on {subject}: err={text}"
+                ));
+                if let Some(code) = subscribing.codes.get_mut(requested.at) {
+                    let is_v5 = self.session.as_ref().is_some_and(|s| s.version == Version::V5);
+                    *code = if is_v5 { Reason::QuotaExceeded as u8 } else { REFUSED };
+                }
+                if requested.is_new {
+                    let group = requested.group.clone();
+                    let parsed = Parsed { subject: requested.subject.clone(), group };
+                    self.end_filter(&parsed);
+                }
+                continue;
+            }
+            requested.consumers = granted.consumers;
+        }
+        self.subscribing = Some(subscribing);
+        self.reply_to_subscribe(io);
+        if more {
+            io.resume();
+        } else {
+            self.finish_subscribing(io);
+        }
+    }
+
+    fn reply_to_subscribe(&mut self, io: &mut Io<'_>) {
+        let version = self.session.as_ref().map_or(Version::V311, |session| session.version);
+        if let Some(subscribing) = &mut self.subscribing {
+            subscribing.has_reply = true;
+            let (id, codes) = (subscribing.packet_id, &subscribing.codes);
+            subscription_ack(io.reply(), packet_type::SUBACK, id, version, codes);
+            if self.trace {
+                trace::sent(self.client.shared(), "SUBACK", id.get());
+            }
+        }
+    }
+
+    /// Sends queued packets, since ended subscriptions may have freed room in the in-flight window.
+    fn resume_without_ended(&mut self, io: &mut Io<'_>) {
+        if self.has_consumers {
+            self.catch_up(io);
+        }
+    }
+
+    /// Sends a batch of retained messages for the new subscriptions.
+    pub(super) fn retained(
+        &mut self,
+        io: &mut Io<'_>,
+        messages: Vec<(usize, String, Retained)>,
+        done: bool,
+    ) {
+        let (Some(session), Some(subscribing)) = (self.session.clone(), &self.subscribing) else {
+            return;
+        };
+        let screens = session.client.traits().holds_denied();
+        for (at, subject, retained) in &messages {
+            let Some(requested) = subscribing.requested.get(*at) else { continue };
+            if screens && !session.client.passes_screen(subject.as_bytes(), b"") {
+                continue;
+            }
+            if self.hub.reject_qos2_publish
+                && retained.qos == QoS::ExactlyOnce
+                && requested.filter.qos() == QoS::ExactlyOnce
+            {
+                let subject = quote(requested.subject.as_bytes());
+                session.client.warn(format_args!(
+                    "Rejecting retained message with QoS2 for subscription {subject}, as configured"
+                ));
+                continue;
+            }
+            put_retained(&session, &requested.filter, subject, retained, io.reply());
+        }
+        if done {
+            self.finish_subscribing(io);
+        } else {
+            io.hand_over_now();
+            self.more_retained(io);
+        }
+    }
+
+    /// Asks for more retained messages, when the client has taken most of those that it has.
+    pub(super) fn more_retained(&mut self, io: &mut Io<'_>) {
+        if io.egress().pending_bytes() > HOLD_ABOVE_BYTES {
+            return io.arm(TIMER_RETAINED, LOOK_MS);
+        }
+        self.command(Work::TookRetained);
+    }
+
+    /// Pauses the connection because another SUBSCRIBE or UNSUBSCRIBE must wait for this one.
+    pub(super) fn wait_for_retained(&mut self, io: &mut Io<'_>) {
+        if let Some(subscribing) = &mut self.subscribing {
+            subscribing.is_awaited = true;
+            io.pause();
+        }
+    }
+
+    /// Releases the live messages that were held back, subscribes to the consumers and resumes reading.
+    fn finish_subscribing(&mut self, io: &mut Io<'_>) {
+        let Some(subscribing) = self.subscribing.take() else { return };
+        let Some(session) = self.session.clone() else { return };
+        // What is staged so far comes first.
+        io.hand_over_now();
+        while session.take_held(io.reply()) {
+            io.hand_over_now();
+        }
+        // These filters may have had consumers before their QoS was lowered.
+        let lowered = subscribing.requested.iter().filter(|a| !a.is_new && a.consumers.is_empty());
+        self.end_consumers(lowered.map(|requested| &requested.filter));
+        for requested in subscribing.requested {
+            requested.filter.set_new(false);
+            let group = requested.group.as_deref();
+            self.subscribe_consumers(&requested.filter, requested.consumers, group);
+        }
+        self.resume_without_ended(io);
+        io.resume();
+    }
+
+    /// Subscribes to what the consumers of a filter deliver.
+    fn subscribe_consumers(
+        &mut self,
+        filter: &Arc<Filter>,
+        consumers: Vec<Consumer>,
+        group: Option<&str>,
+    ) {
+        let Some(session) = self.session.clone() else { return };
+        if consumers.is_empty() {
+            return;
+        }
+        if filter.qos() == QoS::ExactlyOnce && !self.has_releases {
+            let subject = session.hash.release_delivery();
+            let to = Destination::Mqtt(Box::new(Receiver::Releases(session.clone())));
+            self.has_releases = self.add_own(&subject, None, to);
+        }
+        for Consumer { name, delivery } in consumers {
+            if self.shared().subscription(delivery.as_bytes()).is_none() {
+                let receiver = Receiver::Consumer(session.clone(), filter.clone(), hash(&name));
+                self.add_own(&delivery, group, Destination::Mqtt(Box::new(receiver)));
+            }
+        }
+    }
+
+    fn add_own(&mut self, subject: &str, group: Option<&str>, to: Destination) -> bool {
+        let (bytes, group) = (subject.as_bytes(), group.map(str::as_bytes));
+        match self.client.add_subscription(bytes, group, bytes, to, false) {
+            Ok(_) => true,
+            Err((_, text)) => {
+                self.shared().error(format_args!(
+                    "Unable to create subscription for JetStream consumer on {subject:?}: {text}"
+                ));
+                false
+            }
+        }
+    }
+
+    /// Ends the deliveries of these filters' consumers. It visits all subscriptions, so call it once
+    /// for a packet.
+    fn end_consumers<'a>(&mut self, filters: impl Iterator<Item = &'a Arc<Filter>>) {
+        let filters: HashSet<_> = filters.map(Arc::as_ptr).collect();
+        if !self.has_consumers || filters.is_empty() {
+            return;
+        }
+        for sub in self.shared().subscriptions() {
+            if let Some(Receiver::Consumer(session, of, consumer)) = Receiver::of(&sub)
+                && filters.contains(&Arc::as_ptr(of))
+            {
+                session.deliveries().abandon(*consumer);
+                self.client.end_subscription(&sub);
+            }
+        }
+    }
+
+    /// Ends the live subscriptions of a filter, and returns it if there were any.
+    fn end_filter(&mut self, parsed: &Parsed) -> Option<Arc<Filter>> {
+        let mut found = None;
+        for (sid, _) in parsed.parts() {
+            if let Some((sub, filter)) = self.live(&sid) {
+                self.client.end_subscription(&sub);
+                found = Some(filter);
+            }
+        }
+        found
+    }
+
+    /// Restores the subscriptions of a resumed session.
+    pub(super) fn restore(&mut self, restored: Vec<Restored>) {
+        let mut gone = Vec::new();
+        for Restored { filter: subject, group, qos, options, consumers } in restored {
+            self.has_consumers |= !consumers.is_empty();
+            let parsed = Parsed { subject, group };
+            match self.subscribe_live(&parsed) {
+                Ok((filter, _)) => {
+                    let StoredOptions { no_local, retain_as_published, identifier } = options;
+                    let qos = QoS::from_number(qos).unwrap_or(QoS::AtMostOnce);
+                    filter.set(qos, no_local, retain_as_published, identifier.unwrap_or(0));
+                    self.has_no_local |= no_local;
+                    self.subscribe_consumers(&filter, consumers, parsed.group.as_deref());
+                }
+                Err((_, text)) => {
+                    self.shared().error(format_args!("{text}"));
+                    gone.push(parsed.key());
+                }
+            }
+        }
+        if !gone.is_empty() {
+            // Otherwise their consumers would keep collecting messages that are never delivered.
+            self.command(Work::Unsubscribe(gone));
+        }
+    }
+
+    /// Handles an UNSUBSCRIBE.
+    pub(super) fn unsubscribe(&mut self, io: &mut Io<'_>, packet: &Unsubscribe<'_>) {
+        if self.trace {
+            trace::filters(self.shared(), "UNSUBSCRIBE", packet.filters, packet.packet_id);
+        }
+        let Some(version) = self.session.as_ref().map(|session| session.version) else { return };
+        let mut codes = Vec::new();
+        let mut filters = Vec::new();
+        let mut ended = Vec::new();
+        for filter in packet.filters.iter() {
+            let parsed = match Parsed::new(filter.topic, version) {
+                Ok(parsed) => parsed,
+                Err(error) => {
+                    codes.push(error.reason as u8);
+                    continue;
+                }
+            };
+            let found = self.end_filter(&parsed);
+            codes.push(if found.is_some() { 0 } else { Reason::NoSubscriptionExisted as u8 });
+            ended.extend(found);
+            filters.push(parsed.key());
+        }
+        self.end_consumers(ended.iter());
+        let packet_id = packet.packet_id;
+        let requested = Vec::new();
+        self.subscribing = Some(Box::new(Subscribing {
+            packet_id,
+            codes,
+            requested,
+            has_reply: false,
+            is_awaited: false,
+        }));
+        let ends = self.peer.as_ref().is_some_and(|peer| peer.ends);
+        if (ends && !self.has_consumers) || filters.is_empty() {
+            return self.unsubscribed(io);
+        }
+        io.pause();
+        if !self.command(Work::Unsubscribe(filters)) {
+            io.close(true);
+        }
+    }
+
+    /// Sends UNSUBACK once the session record is updated.
+    pub(super) fn unsubscribed(&mut self, io: &mut Io<'_>) {
+        // An unsubscribe ordered by `restore` has no packet to acknowledge, and a SUBSCRIBE may be under way by now.
+        let Some(subscribing) = self.subscribing.take_if(|s| s.requested.is_empty()) else {
+            return;
+        };
+        let version = self.session.as_ref().map_or(Version::V311, |session| session.version);
+        let Subscribing { packet_id: id, codes, .. } = *subscribing;
+        subscription_ack(io.reply(), packet_type::UNSUBACK, id, version, &codes);
+        if self.trace {
+            trace::sent(self.shared(), "UNSUBACK", id.get());
+        }
+        self.resume_without_ended(io);
+        io.resume();
+    }
+}
+
+/// Hashes a consumer name. The seeds are fixed because packet ids derive from the hash and must survive a restart.
+fn hash(name: &str) -> u64 {
+    RandomState::with_seeds(1, 2, 3, 4).hash_one(name)
+}

@@ -1,0 +1,125 @@
+//! Routes replies to other clusters before the interest in them has propagated.
+//!
+//! A request that arrives through a gateway may have a routed reply subject, whose prefix names the requesting
+//! server. The responder sees only the plain reply subject; the account remembers the routed one briefly.
+//! Conversely, outgoing requests get the prefix while the other cluster may not yet know the subscription for the
+//! reply.
+
+use super::Account;
+use crate::core::delivery::Kind;
+use crate::core::peers::Link;
+use crate::core::subscription::Subscription;
+use ::sublist::Matches;
+use cluster::links::gateways::replies::routed_reply;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// The time within which interest is assumed to reach other clusters.
+const CROSSES_WITHIN: Duration = Duration::from_secs(2);
+/// The most routed replies remembered per account; further replies depend on interest alone.
+const MAX_REPLIES: usize = 1 << 16;
+/// A longer reply subject is not remembered either.
+const MAX_REPLY_BYTES: usize = 512;
+
+/// The return route of one reply.
+#[derive(Clone)]
+pub struct GatewayReply {
+    /// The reply subject with its routing prefix.
+    pub subject: Arc<[u8]>,
+    /// The connection to the cluster.
+    pub link: Arc<Link>,
+    until: Instant,
+}
+
+/// An account's recent routed replies, by plain reply subject.
+#[derive(Default)]
+pub struct GatewayReplyMap {
+    /// Whether `replies` has entries; checked for every message.
+    any: AtomicBool,
+    replies: Mutex<HashMap<Box<[u8]>, GatewayReply>>,
+    /// When the last local subscription was made, in milliseconds since the epoch.
+    subscribed: AtomicU64,
+}
+
+fn milliseconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+impl GatewayReplyMap {
+    /// Whether any routed reply is remembered.
+    #[inline]
+    pub fn any(&self) -> bool {
+        self.any.load(Ordering::Relaxed)
+    }
+
+    /// Records the time of a new local subscription.
+    pub(super) fn record_subscription(&self) {
+        self.subscribed.store(milliseconds(), Ordering::Relaxed);
+    }
+
+    /// Returns the return route for a reply with that subject.
+    pub fn get(&self, subject: &[u8]) -> Option<GatewayReply> {
+        let now = Instant::now();
+        let mut replies = self.replies.lock();
+        if let Some(reply) = replies.get(subject).filter(|reply| reply.until > now) {
+            return Some(reply.clone());
+        }
+        if replies.values().all(|reply| reply.until <= now) {
+            *replies = HashMap::new();
+            self.any.store(false, Ordering::Relaxed);
+        }
+        None
+    }
+
+    fn remember(&self, subject: &[u8], reply: GatewayReply) {
+        let mut replies = self.replies.lock();
+        if replies.len() >= MAX_REPLIES {
+            // Most replies take milliseconds. Freeing half of the table keeps this scan rare.
+            let recent = Instant::now() + CROSSES_WITHIN * 7 / 8;
+            replies.retain(|_, reply| reply.until > recent);
+            if replies.len() > MAX_REPLIES / 2 {
+                replies.clear();
+            }
+        }
+        replies.insert(subject.into(), reply);
+        self.any.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Account {
+    /// Strips the routing prefix from a reply subject, if it has one, and remembers the route. Returns the subject
+    /// that applications see, and the full one for other servers of this cluster. `from` is the leafnode connection
+    /// that the request arrived on, whose hub knows the rest of the route. `to_cluster` finds a gateway by cluster
+    /// hash.
+    pub fn take_far_reply<'a>(
+        &self,
+        to_cluster: impl FnOnce(&[u8]) -> Option<Arc<Link>>,
+        reply: &'a [u8],
+        from: Option<&Arc<Link>>,
+    ) -> (&'a [u8], Option<&'a [u8]>) {
+        let Some(way) = routed_reply(reply) else { return (reply, None) };
+        let link = to_cluster(way.cluster).or_else(|| from.cloned());
+        if let Some(link) = link.filter(|_| reply.len() <= MAX_REPLY_BYTES) {
+            let until = Instant::now() + CROSSES_WITHIN;
+            self.far.remember(way.subject, GatewayReply { subject: reply.into(), link, until });
+        }
+        (way.subject, Some(reply))
+    }
+
+    /// Whether this cluster has interest in `reply` that may be too recent for other clusters to know.
+    pub fn waits_newly(&self, reply: &[u8]) -> bool {
+        let since = milliseconds().saturating_sub(self.far.subscribed.load(Ordering::Relaxed));
+        if u128::from(since) > CROSSES_WITHIN.as_millis() {
+            return false;
+        }
+        let mut matches: Matches<Arc<Subscription>> = Matches::new();
+        self.sublist().match_into(reply, &mut matches);
+        let members = matches.queues().iter().flat_map(|group| group.members());
+        let is_in_cluster =
+            |s: &Arc<Subscription>| s.link().is_none_or(|l| l.kind != Kind::Gateway);
+        matches.plain().iter().chain(members).any(is_in_cluster)
+    }
+}

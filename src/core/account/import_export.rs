@@ -1,0 +1,314 @@
+//! The exports and imports of accounts, from configuration or claims.
+//!
+//! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decide who may import.
+
+use crate::base::config::options::account::subject_index::SubjectIndex;
+use crate::base::config::options::account::{
+    AccountOptions, ResponseType, ServiceExport as ConfiguredService, ServiceImport,
+    ServiceLatency, StreamImport,
+};
+use ::sublist::subject::{is_subset_match, is_valid_publish_subject};
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// The system account's exports: subject, response type, and the position of the importing account's name in the
+/// subject, counted from 1.
+const SYSTEM_EXPORTS: [(&str, ResponseType, u64); 4] = [
+    ("$SYS.REQ.ACCOUNT.*.CONNZ", ResponseType::Streamed, 4),
+    ("$SYS.REQ.ACCOUNT.*.STATZ", ResponseType::Streamed, 4),
+    ("$SYS.DEBUG.SUBSCRIBERS", ResponseType::Singleton, 0),
+    ("$SYS.REQ.USER.*.INFO", ResponseType::Singleton, 0),
+];
+
+/// The default time to wait for a response.
+pub const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
+
+/// The rules for which accounts may import an export.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExportAuth {
+    /// These accounts; empty for all.
+    pub accounts: Vec<String>,
+    /// Token of the subject that must be the importing account's name, counted from 1; 0 for none.
+    pub token_position: u64,
+    /// An activation is needed.
+    pub token_required: bool,
+    /// Revoked activations: the importing account (or `*`), and the issue time in seconds up to which they are revoked.
+    pub revocations: BTreeMap<String, i64>,
+}
+
+impl ExportAuth {
+    /// Whether that account may import `subject`. `exact` means that it is the export's own subject, which has no
+    /// account name at the token position. `activated` is called only if an activation is required.
+    pub fn admit(
+        &self,
+        importer: &str,
+        subject: &str,
+        exact: bool,
+        activated: impl FnOnce() -> bool,
+    ) -> bool {
+        if self.token_position > 0 {
+            let index = usize::try_from(self.token_position - 1).unwrap_or(usize::MAX);
+            return !exact && subject.split('.').nth(index) == Some(importer);
+        }
+        if self.token_required {
+            return activated();
+        }
+        self.accounts.is_empty() || self.accounts.iter().any(|name| name == importer)
+    }
+}
+
+/// A stream that others may import.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamExport {
+    /// The subject exported.
+    pub subject: String,
+    /// Who may import it.
+    pub terms: ExportAuth,
+}
+
+/// A service that others may use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceExport {
+    /// The subject exported.
+    pub subject: String,
+    /// How many messages it answers with.
+    pub response_type: ResponseType,
+    /// How long a reply, or the next part of one, is waited for.
+    pub response_threshold: Duration,
+    /// Where measurements of its latency go.
+    pub latency: Option<ServiceLatency>,
+    /// Message traces go on into this account.
+    pub allow_trace: bool,
+    /// Who may use it.
+    pub terms: ExportAuth,
+}
+
+/// A requested import.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wanted<T> {
+    /// The stream or service import.
+    pub import: T,
+    /// The activation that came with it, a JWT; or empty.
+    pub token: String,
+    /// The server added this import, so it needs no authorization.
+    pub automatic: bool,
+}
+
+impl<T> Wanted<T> {
+    /// An import without activation.
+    pub fn plain(import: T) -> Wanted<T> {
+        Wanted { import, token: String::new(), automatic: false }
+    }
+
+    /// An import of the server itself.
+    fn automatic(import: T) -> Wanted<T> {
+        Wanted { import, token: String::new(), automatic: true }
+    }
+}
+
+/// The exports and imports of one account.
+#[derive(Clone, Debug, Default)]
+pub struct Definition {
+    /// The exported streams.
+    pub stream_exports: Vec<Arc<StreamExport>>,
+    /// The exported services.
+    pub service_exports: Vec<Arc<ServiceExport>>,
+    /// The imported streams.
+    pub stream_imports: Vec<Wanted<StreamImport>>,
+    /// The imported services.
+    pub service_imports: Vec<Wanted<ServiceImport>>,
+    /// Subject indexes of the exports, built on the first lookup and not updated afterwards.
+    pub(crate) exported: Exported,
+}
+
+/// Exports by subject.
+#[derive(Debug, Default)]
+pub(crate) struct Exported {
+    streams: OnceLock<SubjectIndex>,
+    services: OnceLock<SubjectIndex>,
+}
+
+/// A definition is cloned in order to be changed, so the clone starts without indexes.
+impl Clone for Exported {
+    fn clone(&self) -> Exported {
+        Exported::default()
+    }
+}
+
+impl Definition {
+    /// Builds a definition from the configuration. Accounts unknown to `exists` are dropped from the lists of
+    /// importers.
+    pub fn of(configured: &AccountOptions, exists: impl Fn(&str) -> bool) -> Definition {
+        let terms = |accounts: &Option<Vec<String>>, token_position| {
+            let names = accounts.iter().flatten().filter(|name| exists(name));
+            ExportAuth {
+                accounts: names.cloned().collect(),
+                token_position,
+                ..ExportAuth::default()
+            }
+        };
+        let service = |e: &ConfiguredService| {
+            let threshold = e.response_threshold.unwrap_or(DEFAULT_RESPONSE_THRESHOLD);
+            Arc::new(ServiceExport {
+                subject: e.subject.clone(),
+                response_type: e.response_type,
+                response_threshold: threshold,
+                latency: e.latency.clone(),
+                allow_trace: e.allow_trace,
+                terms: terms(&e.accounts, e.account_token_position),
+            })
+        };
+        let streams = configured.stream_exports.iter().map(|e| {
+            let terms = terms(&e.accounts, e.account_token_position);
+            Arc::new(StreamExport { subject: e.subject.clone(), terms })
+        });
+        let wanted_streams = configured.stream_imports.iter().cloned();
+        let wanted_services = configured.service_imports.iter().cloned();
+        Definition {
+            stream_exports: streams.collect(),
+            service_exports: configured.service_exports.iter().map(service).collect(),
+            stream_imports: wanted_streams.map(Wanted::plain).collect(),
+            service_imports: wanted_services.map(Wanted::plain).collect(),
+            exported: Exported::default(),
+        }
+    }
+
+    /// Adds the imports that every account has from the system account: the requests about the account itself and
+    /// about the requesting user. For the system account, adds the matching exports unless they are
+    /// configured.
+    ///
+    /// These subjects hold the account name in one token, so an account whose name is not a valid token gets no
+    /// such imports.
+    pub(super) fn add_system(&mut self, account: &str, system: &str) {
+        let is_token = is_valid_publish_subject(account.as_bytes()) && !account.contains('.');
+        let user_info = |to: String| ServiceImport {
+            account: system.to_owned(),
+            subject: to,
+            to: "$SYS.REQ.USER.INFO".to_owned(),
+            share: true,
+        };
+        let own_info = user_info(format!("$SYS.REQ.USER.{account}.INFO"));
+        if account == system {
+            for (subject, response_type, token_position) in SYSTEM_EXPORTS {
+                let covered = |e: &Arc<ServiceExport>| {
+                    is_subset_match(subject.as_bytes(), e.subject.as_bytes())
+                };
+                if self.service_exports.iter().any(covered) {
+                    continue;
+                }
+                self.service_exports.push(Arc::new(ServiceExport {
+                    subject: subject.to_owned(),
+                    response_type,
+                    response_threshold: DEFAULT_RESPONSE_THRESHOLD,
+                    latency: None,
+                    allow_trace: false,
+                    terms: ExportAuth { token_position, ..ExportAuth::default() },
+                }));
+            }
+            if is_token {
+                self.service_imports.push(Wanted::automatic(own_info));
+            }
+            return;
+        }
+        if !is_token {
+            return;
+        }
+        let about = |to: &str, service: &str| ServiceImport {
+            account: system.to_owned(),
+            subject: format!("$SYS.REQ.ACCOUNT.{account}.{service}"),
+            to: to.to_owned(),
+            share: false,
+        };
+        let imports = [
+            about("$SYS.REQ.ACCOUNT.PING.CONNZ", "CONNZ"),
+            about("$SYS.REQ.SERVER.PING.CONNZ", "CONNZ"),
+            about("$SYS.REQ.ACCOUNT.PING.STATZ", "STATZ"),
+            own_info,
+        ];
+        for import in imports {
+            let taken =
+                |w: &Wanted<ServiceImport>| w.import.account == system && w.import.to == import.to;
+            if !self.service_imports.iter().any(taken) {
+                self.service_imports.push(Wanted::automatic(import));
+            }
+        }
+    }
+
+    /// On a server without JetStream, lets requests to its API reach the servers that have it: they go into the
+    /// system account, with a header that says whose they are.
+    pub(super) fn add_jetstream_api(&mut self, account: &str, system: &str) {
+        const API: &str = "$JS.API.>";
+        if account == system && !self.service_exports.iter().any(|export| export.subject == API) {
+            self.service_exports.push(Arc::new(ServiceExport {
+                subject: API.to_owned(),
+                response_type: ResponseType::Singleton,
+                response_threshold: DEFAULT_RESPONSE_THRESHOLD,
+                latency: None,
+                allow_trace: false,
+                terms: ExportAuth::default(),
+            }));
+        }
+        let uses_other_api =
+            |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
+        if account != system && !self.service_imports.iter().any(uses_other_api) {
+            let (account, subject, to) = (system.to_owned(), API.to_owned(), API.to_owned());
+            self.service_imports.push(Wanted::automatic(ServiceImport {
+                account,
+                subject,
+                to,
+                share: true,
+            }));
+        }
+    }
+
+    /// Replaces unchanged exports with their `Arc`s from `before`, so that imports of them need not be rebuilt.
+    pub(super) fn reuse(&mut self, before: &Definition) {
+        reuse(&mut self.stream_exports, &before.stream_exports, |e| &e.subject);
+        reuse(&mut self.service_exports, &before.service_exports, |e| &e.subject);
+    }
+
+    /// Returns the stream export that covers `subject`, and whether its subject is exactly that.
+    pub fn stream_export(&self, subject: &str) -> Option<(&Arc<StreamExport>, bool)> {
+        choose(&self.stream_exports, subject, self.exported_streams())
+    }
+
+    /// The exports of streams by subject.
+    pub(super) fn exported_streams(&self) -> &SubjectIndex {
+        let subjects = || self.stream_exports.iter().map(|export| &export.subject);
+        self.exported.streams.get_or_init(|| subjects().collect())
+    }
+
+    /// Returns the service export that covers `subject`, and whether its subject is exactly that.
+    pub fn service_export(&self, subject: &str) -> Option<(&Arc<ServiceExport>, bool)> {
+        let subjects = || self.service_exports.iter().map(|export| &export.subject);
+        let index = self.exported.services.get_or_init(|| subjects().collect());
+        choose(&self.service_exports, subject, index)
+    }
+
+    /// The accounts that it imports from.
+    pub fn exporters(&self) -> impl Iterator<Item = &str> {
+        let streams = self.stream_imports.iter().map(|w| w.import.account.as_str());
+        streams.chain(self.service_imports.iter().map(|w| w.import.account.as_str()))
+    }
+}
+
+fn reuse<T: PartialEq>(exports: &mut [Arc<T>], before: &[Arc<T>], of: fn(&T) -> &str) {
+    let before: BTreeMap<&str, &Arc<T>> = before.iter().map(|e| (of(e), e)).collect();
+    for export in exports {
+        if let Some(same) = before.get(of(export)).filter(|other| ***other == *export) {
+            *export = Arc::clone(same);
+        }
+    }
+}
+
+/// The last export of exactly that subject, or else the first that covers it.
+fn choose<'a, T>(
+    exports: &'a [Arc<T>],
+    subject: &str,
+    index: &SubjectIndex,
+) -> Option<(&'a Arc<T>, bool)> {
+    let exact = index.exact(subject.as_bytes());
+    let place = exact.or_else(|| index.covering(subject.as_bytes()))?;
+    Some((exports.get(place)?, exact.is_some()))
+}

@@ -1,0 +1,171 @@
+//! The responses that an account's connections await from services of other accounts, indexed by reply subject. A response is dropped when its reply subject has no interest left.
+//!
+//! Entries are added and removed together with those in the responding account's table, see [`super::responses`].
+//! Neither lock is taken under the other.
+
+use super::Account;
+use super::responses::{REPLY_PREFIX, Response};
+use crate::core::latency::Failure;
+use ::sublist::subject::{is_subset_match, subject_has_wildcard};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// The maximum number of responses checked inline when a subscription ends. With more, the expiry thread checks them, so that no
+/// connection is delayed.
+const MAX_EXAMINED_PER_TURN: usize = 256;
+/// The maximum number of responses that the expiry thread checks under one lock.
+const STEP: usize = 4096;
+
+/// A response: the original reply subject, and the subject that the responder publishes it to.
+type AwaitedReply = (Arc<[u8]>, Box<[u8]>);
+
+/// The awaited responses, each with the responding account.
+#[derive(Default)]
+pub(super) struct ReplyIndex {
+    responses: Mutex<BTreeMap<AwaitedReply, Arc<Account>>>,
+    count: AtomicUsize,
+}
+
+impl ReplyIndex {
+    /// Adds an awaited response.
+    pub(super) fn add(&self, response: &Response, subject: &[u8]) {
+        let reply = (response.reply.clone(), subject.into());
+        let mut responses = self.responses.lock();
+        responses.insert(reply, response.responder.clone());
+        self.count.store(responses.len(), Ordering::Relaxed);
+    }
+
+    /// Removes an awaited response.
+    pub(super) fn remove(&self, response: &Response, subject: Box<[u8]>) {
+        let mut responses = self.responses.lock();
+        responses.remove(&(response.reply.clone(), subject));
+        self.count.store(responses.len(), Ordering::Relaxed);
+    }
+
+    /// How many there are.
+    pub(super) fn len(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Scans at most `limit` entries after `after` for reply subjects that match `subject`. Returns the matches,
+    /// and the entry to continue after if the scan is incomplete.
+    fn matching(
+        &self,
+        subject: &[u8],
+        after: Option<AwaitedReply>,
+        limit: usize,
+    ) -> (Vec<(AwaitedReply, Arc<Account>)>, Option<AwaitedReply>) {
+        let is_literal = !subject_has_wildcard(subject);
+        let prefix = literal_prefix(subject);
+        let from = match after {
+            Some(last) => Bound::Excluded(last),
+            None => Bound::Included((prefix.into(), Box::default())),
+        };
+        let responses = self.responses.lock();
+        let mut found = Vec::new();
+        let mut last: Option<&AwaitedReply> = None;
+        for (looked_at, (response, by)) in responses.range((from, Bound::Unbounded)).enumerate() {
+            let reply = &*response.0;
+            let is_behind = if is_literal { reply != subject } else { !reply.starts_with(prefix) };
+            if is_behind {
+                break;
+            }
+            if looked_at == limit {
+                return (found, last.cloned());
+            }
+            last = Some(response);
+            if is_subset_match(reply, subject) {
+                found.push((response.clone(), by.clone()));
+            }
+        }
+        (found, None)
+    }
+}
+
+/// Returns the part of a subject before its first wildcard.
+fn literal_prefix(subject: &[u8]) -> &[u8] {
+    let is_wildcard = |token: &[u8]| matches!(token, b"*" | b">");
+    let mut end = 0;
+    for token in subject.split(|b| *b == b'.') {
+        if is_wildcard(token) {
+            break;
+        }
+        end += token.len() + 1;
+    }
+    subject.get(..end.min(subject.len())).unwrap_or_default()
+}
+
+impl Account {
+    /// The number of responses that its connections await from services of other accounts.
+    pub fn awaited_replies(&self) -> usize {
+        self.reply_index.len()
+    }
+
+    /// After a subscription to `subject` has ended, drops the awaited responses that have no interest left.
+    #[inline]
+    pub fn interest_ended(&self, subject: &[u8]) {
+        if self.reply_index.len() > 0 {
+            self.look_at_awaited(subject);
+        }
+    }
+
+    #[cold]
+    fn look_at_awaited(&self, subject: &[u8]) {
+        // Responses that are forwarded to a third account expire only by their timeout.
+        if subject.starts_with(REPLY_PREFIX) {
+            return;
+        }
+        let (found, more) = self.reply_index.matching(subject, None, MAX_EXAMINED_PER_TURN);
+        if more.is_some() {
+            return self.expiry.look_at(self.id, subject);
+        }
+        self.forget_silent(found);
+    }
+
+    /// Like `interest_ended`, but checks all matching responses however many there are.
+    pub(super) fn look_at_all_awaited(&self, subject: &[u8]) {
+        let mut last = None;
+        loop {
+            let (found, more) = self.reply_index.matching(subject, last, STEP);
+            self.forget_silent(found);
+            last = more;
+            if last.is_none() {
+                return;
+            }
+        }
+    }
+
+    fn forget_silent(&self, replies: Vec<(AwaitedReply, Arc<Account>)>) {
+        for ((reply, subject), by) in replies {
+            if self.sublist().has_interest(&reply) {
+                continue;
+            }
+            let Some(responses) = by.existing_responses() else { continue };
+            if let Some(response) = responses.forget(&subject) {
+                response.failed(Failure::InterestLost);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_prefix_ends_where_subjects_begin_to_differ() {
+        for (subject, prefix) in [
+            ("a.b.*", "a.b."),
+            ("a.*.c", "a."),
+            (">", ""),
+            ("*.a", ""),
+            ("a.b", "a.b"),
+            ("a.b*.>", "a.b*."),
+        ] {
+            assert_eq!(literal_prefix(subject.as_bytes()), prefix.as_bytes(), "{subject}");
+        }
+    }
+}

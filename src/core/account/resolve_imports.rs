@@ -1,0 +1,461 @@
+//! Connecting what accounts import with what others export.
+//!
+//! [`link`] rebuilds the imports of one account from its definition. Unchanged imports are kept, so that
+//! connections unaffected by a change lose no messages. An import that is not possible, or no longer, is left out
+//! and reported.
+//!
+//! Only one thread links at a time: see `Accounts::changing`.
+
+use super::Account;
+use super::import_export::{ExportAuth, Wanted};
+use super::imports::{ServiceImport, StreamImport};
+use crate::base::config::options::account as wanted;
+use crate::base::config::options::account::cycle::{self, Numbered};
+use crate::base::config::options::account::subject_index::SubjectIndex;
+use crate::core::subscription::{Destination, Subscription};
+use ::sublist::subject::{
+    is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide,
+};
+use ::sublist::transform::transform_untokenize;
+use parser::compat::quote::quote;
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// Whether an import or export is about streams or services.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShareKind {
+    /// Streams.
+    Stream,
+    /// Services.
+    Service,
+}
+
+impl ShareKind {
+    /// The name used in messages.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            ShareKind::Stream => "stream",
+            ShareKind::Service => "service",
+        }
+    }
+}
+
+/// An import that could not be made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unlinked {
+    /// The account that was to import.
+    pub importer: String,
+    /// The account it was to import from.
+    pub exporter: String,
+    /// Stream or service.
+    pub kind: ShareKind,
+    /// The subject in the exporting account.
+    pub subject: String,
+    /// Why the import failed.
+    pub reason: String,
+    /// The exporting account is not known.
+    pub missing: bool,
+}
+
+/// An import that needs an activation.
+pub struct Activated<'a> {
+    /// The account that exports.
+    pub exporter: &'a Account,
+    /// The terms of the export.
+    pub terms: &'a ExportAuth,
+    /// The account that imports.
+    pub importer: &'a str,
+    /// The activation, a JWT; or empty.
+    pub token: &'a str,
+    /// Stream or service.
+    pub kind: ShareKind,
+    /// The subject in the exporting account.
+    pub subject: &'a str,
+}
+
+/// Validates the activation tokens of imports.
+pub trait Activations {
+    /// Whether the import has a valid activation.
+    fn accept(&self, import: &Activated<'_>) -> bool;
+}
+
+/// Without operators there are no activations.
+pub struct NoActivations;
+
+impl Activations for NoActivations {
+    fn accept(&self, _: &Activated<'_>) -> bool {
+        false
+    }
+}
+
+/// The result of linking one account.
+#[derive(Default)]
+pub struct Linked {
+    /// The imports that could not be made.
+    pub unlinked: Vec<Unlinked>,
+    /// Its stream imports changed, so shadow subscriptions must be renewed.
+    pub streams_changed: bool,
+}
+
+/// Subject indexes of each account's imports, for cycle checks. Built on demand and reused while several accounts
+/// are linked.
+#[derive(Default)]
+pub(super) struct Paths {
+    streams: RefCell<HashMap<u32, Rc<SubjectIndex>>>,
+    services: RefCell<HashMap<u32, Rc<SubjectIndex>>>,
+}
+
+impl Paths {
+    fn of<S: AsRef<[u8]>>(
+        known: &RefCell<HashMap<u32, Rc<SubjectIndex>>>,
+        account: &Account,
+        subjects: impl Iterator<Item = S>,
+    ) -> Rc<SubjectIndex> {
+        let mut known = known.borrow_mut();
+        known.entry(account.id).or_insert_with(|| Rc::new(subjects.collect())).clone()
+    }
+
+    /// Drops the indexes of an account whose imports have changed.
+    fn forget(&self, account: &Account) {
+        self.streams.borrow_mut().remove(&account.id);
+        self.services.borrow_mut().remove(&account.id);
+    }
+}
+
+/// The imports that were made so far of the account that is being linked.
+struct Made<T> {
+    imports: Vec<Arc<T>>,
+    /// The imports, indexed by their `to` subject.
+    by_subject: SubjectIndex,
+    /// The imports, indexed by exporter and subject, for detecting duplicates.
+    known: HashMap<(u32, Vec<u8>), usize>,
+}
+
+impl<T> Made<T> {
+    fn new() -> Made<T> {
+        Made { imports: Vec::new(), by_subject: SubjectIndex::default(), known: HashMap::new() }
+    }
+
+    fn find(&self, exporter: &Account, subject: &[u8]) -> Option<&Arc<T>> {
+        self.imports.get(*self.known.get(&(exporter.id, subject.to_vec()))?)
+    }
+
+    fn push(&mut self, import: Arc<T>, exporter: &Account, subject: &[u8], leads_by: &[u8]) {
+        self.known.entry((exporter.id, subject.to_vec())).or_insert(self.imports.len());
+        self.by_subject.push(leads_by);
+        self.imports.push(import);
+    }
+}
+
+/// Makes the imports of an account. `find` finds accounts by name.
+pub(super) fn link(
+    account: &Arc<Account>,
+    find: &dyn Fn(&str) -> Option<Arc<Account>>,
+    activations: &dyn Activations,
+    paths: &Paths,
+) -> Linked {
+    let definition = account.definition();
+    let mut linked = Linked::default();
+    let before = account.stream_imports();
+    let of_before = before.iter().map(|import| ((import.exporter.id, &*import.from), import));
+    let known: HashMap<(u32, &[u8]), &Arc<StreamImport>> = of_before.collect();
+    let mut made: Made<StreamImport> = Made::new();
+    for import in &definition.stream_imports {
+        let Some(exporter) = find(&import.import.account) else {
+            linked.unlinked.push(missing(
+                account,
+                ShareKind::Stream,
+                &import.import.account,
+                &import.import.subject,
+            ));
+            continue;
+        };
+        let there = import.import.subject.as_bytes();
+        let known = known.get(&(exporter.id, there)).copied();
+        match stream(account, &exporter, import, known, &made, activations, paths) {
+            Ok(import) => {
+                let leads_by = import.to.clone();
+                made.push(import, &exporter, there, &leads_by);
+            }
+            Err(reason) => linked.unlinked.push(Unlinked {
+                importer: account.name.clone(),
+                exporter: exporter.name.clone(),
+                kind: ShareKind::Stream,
+                subject: import.import.subject.clone(),
+                reason,
+                missing: false,
+            }),
+        }
+    }
+    let streams = made.imports;
+    let same = |a: &Arc<StreamImport>, b: &Arc<StreamImport>| Arc::ptr_eq(a, b);
+    linked.streams_changed =
+        before.len() != streams.len() || !before.iter().zip(&streams).all(|(a, b)| same(a, b));
+    if linked.streams_changed {
+        account.set_stream_imports(streams);
+    }
+    link_services(account, find, activations, paths, &mut linked);
+    paths.forget(account);
+    linked
+}
+
+fn missing(account: &Account, kind: ShareKind, exporter: &str, subject: &str) -> Unlinked {
+    Unlinked {
+        importer: account.name.clone(),
+        exporter: exporter.to_owned(),
+        kind,
+        subject: subject.to_owned(),
+        reason: "account missing".to_owned(),
+        missing: true,
+    }
+}
+
+fn stream(
+    importer: &Arc<Account>,
+    exporter: &Arc<Account>,
+    import: &Wanted<wanted::StreamImport>,
+    before: Option<&Arc<StreamImport>>,
+    made: &Made<StreamImport>,
+    activations: &dyn Activations,
+    paths: &Paths,
+) -> Result<Arc<StreamImport>, String> {
+    let wanted = &import.import;
+    let there = wanted.subject.as_str();
+    if !import.automatic {
+        let allowed = is_valid_subject(there.as_bytes())
+            && exporter.definition().stream_export(there).is_some_and(|(export, exact)| {
+                let activated = Activated {
+                    exporter,
+                    terms: &export.terms,
+                    importer: &importer.name,
+                    token: &import.token,
+                    kind: ShareKind::Stream,
+                    subject: there,
+                };
+                let activated = || activations.accept(&activated);
+                export.terms.admit(&importer.name, there, exact, activated)
+            });
+        if !allowed {
+            return Err("stream import not authorized".to_owned());
+        }
+    }
+    let here = StreamImport::local_subject(wanted)?;
+    for subject in [here.as_bytes(), there.as_bytes()] {
+        let behind =
+            |account: &Arc<Account>, to: &[u8]| streams_behind(importer, made, account, to, paths);
+        cycle::check(importer.id as usize, numbered(exporter), subject, behind)?;
+    }
+    if made.find(exporter, there.as_bytes()).is_some() {
+        return Err("stream import already exists".to_owned());
+    }
+    let same = |m: &&Arc<StreamImport>| m.wanted == *wanted && Arc::ptr_eq(&m.exporter, exporter);
+    if let Some(same) = before.filter(same) {
+        return Ok(same.clone());
+    }
+    Ok(Arc::new(StreamImport::new(exporter, wanted)?))
+}
+
+/// Returns the next hops of the cycle check: the stream imports that deliver `to` into `account`. `made` holds the
+/// imports of `importer` that are not installed yet.
+fn streams_behind(
+    importer: &Account,
+    made: &Made<StreamImport>,
+    account: &Account,
+    to: &[u8],
+    paths: &Paths,
+) -> Vec<Behind> {
+    if account.definition().exported_streams().covering(to).is_none() {
+        return Vec::new();
+    }
+    let behind = |i: &Arc<StreamImport>| behind(&i.exporter, to, &i.to, &i.to);
+    if account.id == importer.id {
+        return found(&made.imports, &made.by_subject, to, behind);
+    }
+    let live = account.stream_imports();
+    let index = Paths::of(&paths.streams, account, live.iter().map(|import| &import.to));
+    found(&live, &index, to, behind)
+}
+
+/// Applies `behind` to the imports whose subjects collide with `subject`.
+fn found<T>(
+    imports: &[Arc<T>],
+    index: &SubjectIndex,
+    subject: &[u8],
+    behind: impl Fn(&Arc<T>) -> Option<Behind>,
+) -> Vec<Behind> {
+    let places = index.colliding(subject).into_iter();
+    places.filter_map(|place| behind(imports.get(place)?)).collect()
+}
+
+/// A hop of the cycle check: an exporting account, and the subject to follow there.
+type Behind = (Numbered<Arc<Account>>, Vec<u8>);
+
+fn numbered(account: &Arc<Account>) -> Numbered<Arc<Account>> {
+    (account.id as usize, account.clone())
+}
+
+/// Returns the hop to `exporter` if the import's subject `to` collides with `subject`. The hop follows `narrowed`
+/// if that is a subset of `subject`.
+fn behind(exporter: &Arc<Account>, subject: &[u8], to: &[u8], narrowed: &[u8]) -> Option<Behind> {
+    subjects_collide(subject, to).then(|| {
+        let next = if is_subset_match(narrowed, subject) { narrowed } else { subject };
+        (numbered(exporter), next.to_vec())
+    })
+}
+
+fn link_services(
+    account: &Arc<Account>,
+    find: &dyn Fn(&str) -> Option<Arc<Account>>,
+    activations: &dyn Activations,
+    paths: &Paths,
+    linked: &mut Linked,
+) {
+    let definition = account.definition();
+    let before = account.service_imports();
+    let mut kept = vec![false; before.len()];
+    let mut known: HashMap<(u32, &str), Vec<usize>> = HashMap::new();
+    for (place, import) in before.iter().enumerate() {
+        if let Some(import) = service_of(import) {
+            known.entry((import.exporter.id, &import.wanted.to)).or_default().push(place);
+        }
+    }
+    let mut services: Made<Subscription> = Made::new();
+    for import in &definition.service_imports {
+        let wanted = &import.import;
+        let Some(exporter) = find(&wanted.account) else {
+            let missing = missing(account, ShareKind::Service, &wanted.account, &wanted.subject);
+            linked.unlinked.push(missing);
+            continue;
+        };
+        let export = service(account, &exporter, import, &services, activations, paths);
+        let made = export.and_then(|export| {
+            let same = |old: &Arc<Subscription>| match &old.to {
+                Destination::Service(s) => {
+                    s.wanted == *wanted
+                        && Arc::ptr_eq(&s.exporter, &exporter)
+                        && Arc::ptr_eq(&s.export, &export)
+                }
+                _ => false,
+            };
+            let alike = known.get(&(exporter.id, wanted.to.as_str())).into_iter().flatten();
+            if let Some(at) = alike.copied().find(|place| before.get(*place).is_some_and(same))
+                && let Some((kept, old)) = kept.get_mut(at).zip(before.get(at))
+                && !std::mem::replace(kept, true)
+            {
+                return Ok(old.clone());
+            }
+            let import = ServiceImport::new(account, &exporter, export, wanted, import.automatic)?;
+            let subject = import.from.clone();
+            let to = Destination::Service(Arc::new(import));
+            let subscription = Arc::new(account.own_subscription(&subject, to));
+            account.subscribe(&subscription).map_err(|_| "invalid subject".to_owned())?;
+            Ok(subscription)
+        });
+        match made {
+            Ok(subscription) => {
+                if let Some(import) = service_of(&subscription).cloned() {
+                    services.push(subscription, &exporter, &import.from, &import.to);
+                }
+            }
+            Err(reason) => linked.unlinked.push(Unlinked {
+                importer: account.name.clone(),
+                exporter: exporter.name.clone(),
+                kind: ShareKind::Service,
+                subject: wanted.subject.clone(),
+                reason,
+                missing: false,
+            }),
+        }
+    }
+    account.set_service_imports(services.imports);
+    for (old, kept) in before.iter().zip(kept) {
+        if !kept {
+            old.close();
+            // It was inserted when it was created, and nothing else removes it.
+            account.unsubscribe(old);
+        }
+    }
+}
+
+/// Checks a service import and returns the export that allows it.
+fn service(
+    importer: &Arc<Account>,
+    exporter: &Arc<Account>,
+    import: &Wanted<wanted::ServiceImport>,
+    made: &Made<Subscription>,
+    activations: &dyn Activations,
+    paths: &Paths,
+) -> Result<Arc<super::import_export::ServiceExport>, String> {
+    let wanted = &import.import;
+    let (here, there) = (wanted.to.as_bytes(), wanted.subject.as_bytes());
+    if !is_valid_subject(here) || !is_valid_subject(there) {
+        return Err("invalid subject".to_owned());
+    }
+    let definition = exporter.definition();
+    let found = definition.service_export(&wanted.subject);
+    let allowed = found.filter(|(export, exact)| {
+        let activated = Activated {
+            exporter,
+            terms: &export.terms,
+            importer: &importer.name,
+            token: &import.token,
+            kind: ShareKind::Service,
+            subject: &wanted.subject,
+        };
+        let activated = || activations.accept(&activated);
+        import.automatic || export.terms.admit(&importer.name, &wanted.subject, *exact, activated)
+    });
+    let Some((export, _)) = allowed else {
+        return Err("service import not authorized".to_owned());
+    };
+    let searched =
+        if subject_has_wildcard(there) { transform_untokenize(here).0 } else { here.to_vec() };
+    let behind =
+        |account: &Arc<Account>, from: &[u8]| services_behind(importer, made, account, from, paths);
+    cycle::check(importer.id as usize, numbered(exporter), &searched, behind)?;
+    if let Some(duplicate) = made.find(exporter, here).and_then(service_of) {
+        return Err(format!(
+            "duplicate service import subject {}, previously used in import for account {}, \
+             subject {}",
+            quote(here),
+            quote(exporter.name.as_bytes()),
+            quote(&duplicate.to)
+        ));
+    }
+    Ok(export.clone())
+}
+
+fn service_of(subscription: &Arc<Subscription>) -> Option<&Arc<ServiceImport>> {
+    match &subscription.to {
+        Destination::Service(import) => Some(import),
+        _ => None,
+    }
+}
+
+/// Returns the next hops of the cycle check: the service imports that forward `from` out of `account`. `made` holds
+/// the imports of `importer` that are not installed yet.
+fn services_behind(
+    importer: &Account,
+    made: &Made<Subscription>,
+    account: &Account,
+    from: &[u8],
+    paths: &Paths,
+) -> Vec<Behind> {
+    let behind = |import: &Arc<Subscription>| {
+        let import = service_of(import)?;
+        behind(&import.exporter, from, &import.to, &import.from)
+    };
+    if account.id == importer.id {
+        return found(&made.imports, &made.by_subject, from, behind);
+    }
+    let live = account.service_imports();
+    let subjects = live.iter().map(|import| service_of(import).map_or(&[][..], |i| &i.to));
+    let index = Paths::of(&paths.services, account, subjects);
+    found(&live, &index, from, behind)
+}
+
+#[cfg(test)]
+mod tests;

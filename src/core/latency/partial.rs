@@ -1,0 +1,169 @@
+//! Services whose requestor and responder are on different servers: each of them measures a part.
+//!
+//! The responder's server times the service itself and reports to the requestor's server, which knows the total time.
+
+use super::{Measurement, Report, Responder, Tracked, sampling::HeaderMap};
+use crate::core::peers::ClientShared;
+use cluster::links::gateways::replies::routed_reply;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// The most cross-server requests measured at a time; further ones are not measured.
+const MAX_REQUESTS: usize = 1 << 14;
+/// Replies that take longer are not measured.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What one of the two servers has measured.
+pub enum PartialLatency {
+    /// The requestor's side: the time until the response, and the request's reply subject.
+    Ours(Report, Vec<u8>),
+    /// The responder's side: the service time, to be sent to the other server.
+    Theirs(SentMeasurement),
+}
+
+/// The measurement that the responder's server sends.
+#[derive(Serialize)]
+pub struct SentMeasurement {
+    account: String,
+    req_id: String,
+    m2: Measurement,
+}
+
+impl SentMeasurement {
+    /// The subject to send it to, built from the other server's name hash, which precedes `.T` in the reply subject.
+    pub fn subject(&self) -> Vec<u8> {
+        let name = self.req_id.rsplit('.').nth(1).unwrap_or_default();
+        format!("$SYS.LATENCY.M2.{name}").into_bytes()
+    }
+
+    /// Serialises it with that event id.
+    pub fn into_json(mut self, id: String) -> Vec<u8> {
+        self.m2.id = id;
+        // Plain structures in memory always serialise.
+        crate::base::json::to_vec(&self).unwrap_or_default()
+    }
+}
+
+/// A `SentMeasurement` as received from another server.
+#[derive(Deserialize)]
+struct ReceivedLatency {
+    req_id: String,
+    m2: ReceivedMeasurement,
+}
+
+#[derive(Deserialize)]
+struct ReceivedMeasurement {
+    #[serde(default)]
+    responder: serde_json::Value,
+    #[serde(default)]
+    service: i64,
+}
+
+/// Requests of other servers that were delivered to clients here.
+#[derive(Default)]
+pub struct Requests {
+    any: AtomicBool,
+    waiting: Mutex<HashMap<Box<[u8]>, Tracked>>,
+}
+
+impl Requests {
+    /// Whether a reply subject says that its request is measured.
+    pub fn is_measured(reply: &[u8]) -> bool {
+        reply.starts_with(b"_R_.") && reply.ends_with(b".T")
+    }
+
+    /// Starts timing a request that was delivered to a local client.
+    pub fn delivered(&self, reply: &[u8]) {
+        let mut waiting = self.waiting.lock();
+        if waiting.len() >= MAX_REQUESTS {
+            waiting.retain(|_, tracked| tracked.since.elapsed() < TIMEOUT);
+        }
+        if waiting.len() < MAX_REQUESTS {
+            waiting.insert(reply.into(), Tracked::new(None, false, HeaderMap::new()));
+            self.any.store(true, Ordering::Release);
+        }
+    }
+
+    /// Ends the timing when a local client responds.
+    pub fn replied(
+        &self,
+        account: &str,
+        reply: &[u8],
+        responder: &ClientShared,
+    ) -> Option<SentMeasurement> {
+        if !self.any.load(Ordering::Acquire) {
+            return None;
+        }
+        let tracked = self.waiting.lock().remove(reply)?;
+        Some(SentMeasurement {
+            account: account.to_owned(),
+            req_id: String::from_utf8_lossy(reply).into_owned(),
+            m2: tracked.replied(responder),
+        })
+    }
+}
+
+enum Known {
+    Ours(Box<Report>),
+    Theirs(ReceivedMeasurement),
+}
+
+/// Halves that wait for the other one, by reply subject.
+#[derive(Default)]
+pub struct PartialLatencies(HashMap<Vec<u8>, (Instant, Known)>);
+
+impl PartialLatencies {
+    /// Adds this server's half. Returns the complete report if the other half has arrived.
+    pub fn ours(&mut self, report: Report, reply: Vec<u8>, now: Instant) -> Option<Report> {
+        match self.0.remove(&reply) {
+            Some((_, Known::Theirs(theirs))) => Some(merged(report, theirs)),
+            _ => {
+                self.add(reply, Known::Ours(Box::new(report)), now);
+                None
+            }
+        }
+    }
+
+    /// Adds another server's half. Returns the complete report if this server's half is there.
+    pub fn theirs(&mut self, message: &[u8], now: Instant) -> Result<Option<Report>, String> {
+        let last_seen: ReceivedLatency =
+            serde_json::from_slice(message).map_err(|e| e.to_string())?;
+        // Reference servers include the gateway routing prefix in the request id.
+        let named = last_seen.req_id.as_bytes();
+        let reply = routed_reply(named).map_or(named, |way| way.subject).to_vec();
+        Ok(match self.0.remove(&reply) {
+            Some((_, Known::Ours(report))) => Some(merged(*report, last_seen.m2)),
+            _ => {
+                self.add(reply, Known::Theirs(last_seen.m2), now);
+                None
+            }
+        })
+    }
+
+    fn add(&mut self, reply: Vec<u8>, known: Known, now: Instant) {
+        if self.0.len() >= MAX_REQUESTS {
+            self.expire(now);
+        }
+        if self.0.len() < MAX_REQUESTS {
+            self.0.insert(reply, (now, known));
+        }
+    }
+
+    /// Forgets those whose other half will not come any more.
+    pub fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < TIMEOUT);
+    }
+}
+
+/// Combines both halves. The system time is the total minus the service time and the responder's round trip.
+fn merged(mut report: Report, theirs: ReceivedMeasurement) -> Report {
+    let measured = &mut report.measurement;
+    let rtt = theirs.responder.get("rtt").and_then(serde_json::Value::as_i64).unwrap_or(0);
+    measured.system = measured.service.saturating_sub(theirs.service.saturating_add(rtt)).max(0);
+    measured.service = theirs.service.max(0);
+    measured.responder = Some(Responder::Elsewhere(theirs.responder));
+    report
+}

@@ -1,0 +1,178 @@
+//! The snapshot profiles, under the names that the reference's runtime uses.
+//!
+//! They contain only what is known without recording every allocation and every lock:
+//! * `heap`: what the allocator has in use, not by whom;
+//! * `allocs`: the same. What was allocated over time is not counted;
+//! * `goroutine` and `threadcreate`: the threads, by name;
+//! * `block` and `mutex`: nothing, as in the reference unless it is told to record.
+//!
+//! Each is a profile that `go tool pprof` opens, with a comment that says so; with `debug` it is
+//! text.
+
+use super::builder::ProfileBuilder;
+use super::compressed;
+use crate::base::process::allocator::Heap;
+use crate::services::monitor::debug::{self, Thread};
+use pprof::protos::Profile;
+use std::fmt::Write;
+use std::time::{Duration, SystemTime};
+
+/// A profile.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Named {
+    /// What was allocated.
+    Allocs,
+    /// Waiting.
+    Block,
+    /// Threads and what they do.
+    Goroutine,
+    /// What is in use.
+    Heap,
+    /// Waiting for locks.
+    Mutex,
+    /// Threads.
+    ThreadCreate,
+}
+
+impl Named {
+    /// All of them, in the order of their names.
+    pub const ALL: [Named; 6] = [
+        Named::Allocs,
+        Named::Block,
+        Named::Goroutine,
+        Named::Heap,
+        Named::Mutex,
+        Named::ThreadCreate,
+    ];
+
+    /// The profile of that name.
+    pub fn parse(name: &str) -> Option<Named> {
+        Named::ALL.into_iter().find(|profile| profile.name() == name)
+    }
+
+    /// Its name.
+    pub fn name(self) -> &'static str {
+        match self {
+            Named::Allocs => "allocs",
+            Named::Block => "block",
+            Named::Goroutine => "goroutine",
+            Named::Heap => "heap",
+            Named::Mutex => "mutex",
+            Named::ThreadCreate => "threadcreate",
+        }
+    }
+
+    /// Its description.
+    pub fn description(self) -> &'static str {
+        match self {
+            Named::Allocs => {
+                "the same as heap: what was allocated over time is not counted by this server"
+            }
+            Named::Block => "empty: this server does not record where its threads wait",
+            Named::Goroutine => "the threads and what they do",
+            Named::Heap => {
+                "what the allocator has in use; this server does not record who allocated it"
+            }
+            Named::Mutex => "empty: this server does not record who waits for locks",
+            Named::ThreadCreate => "the threads by name",
+        }
+    }
+
+    /// Makes it: text if `debug` is more than 0, otherwise a compressed protocol buffer.
+    ///
+    /// # Errors
+    /// When it cannot be encoded.
+    pub fn make(self, debug: i64) -> Result<Vec<u8>, String> {
+        if debug > 0 { Ok(self.text()) } else { compressed(&self.profile()) }
+    }
+
+    fn text(self) -> Vec<u8> {
+        if self == Named::Goroutine {
+            return debug::stacks();
+        }
+        let mut out = format!("{} profile: {}\n", self.name(), self.description());
+        // A String takes every write.
+        match self {
+            Named::Heap | Named::Allocs => match Heap::read() {
+                None => out.push_str("the allocator does not tell\n"),
+                Some(heap) => {
+                    let Heap { in_use, obtained } = heap;
+                    let _ = writeln!(out, "# in use: {in_use} bytes");
+                    let _ = writeln!(out, "# obtained from the system: {obtained} bytes");
+                }
+            },
+            Named::ThreadCreate => {
+                for thread in debug::threads() {
+                    let _ = writeln!(out, "1 @ {}", thread.name);
+                }
+            }
+            Named::Block | Named::Mutex | Named::Goroutine => {}
+        }
+        out.into_bytes()
+    }
+
+    fn profile(self) -> Profile {
+        let mut builder = ProfileBuilder::default();
+        builder.comment(self.description());
+        match self {
+            Named::Heap | Named::Allocs => {
+                builder.types(&[("inuse_objects", "count"), ("inuse_space", "bytes")]);
+                let heap = Heap::read().unwrap_or_default();
+                // The allocator does not count objects.
+                builder.sample(&["in use", "allocator"], &[0, heap.in_use]);
+            }
+            Named::Goroutine => {
+                builder.types(&[("threads", "count")]);
+                for Thread { name, state, wait, .. } in debug::threads() {
+                    let stack = [wait.as_str(), state, name.as_str()];
+                    let known: Vec<&str> = stack.into_iter().filter(|f| !f.is_empty()).collect();
+                    builder.sample(&known, &[1]);
+                }
+            }
+            Named::ThreadCreate => {
+                builder.types(&[("threadcreate", "count")]);
+                for thread in debug::threads() {
+                    builder.sample(&[thread.name.as_str()], &[1]);
+                }
+            }
+            Named::Block | Named::Mutex => {
+                builder.types(&[("contentions", "count"), ("delay", "nanoseconds")]);
+            }
+        }
+        builder.finish(SystemTime::now(), Duration::ZERO)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_profile_refers_to_what_is_in_it() {
+        for named in Named::ALL {
+            assert_eq!(Named::parse(named.name()), Some(named));
+            let profile = named.profile();
+            let text =
+                |at: i64| profile.string_table[usize::try_from(at).expect("an index")].clone();
+            assert_eq!(profile.string_table[0], "");
+            assert_eq!(text(profile.comment[0]), named.description());
+            for sample in &profile.sample {
+                assert_eq!(sample.value.len(), profile.sample_type.len(), "{named:?}");
+                for id in &sample.location_id {
+                    let location = profile.location.iter().find(|l| l.id == *id);
+                    let function = location.expect("a location").line[0].function_id;
+                    assert!(profile.function.iter().any(|f| f.id == function));
+                }
+            }
+            assert!(!named.text().is_empty());
+            assert_eq!(named.make(0).expect("a profile")[..2], [0x1f, 0x8b], "compressed");
+        }
+        assert_eq!(Named::parse("cpu"), None);
+    }
+
+    #[test]
+    fn the_threads_are_in_the_profile_of_threads() {
+        // Other tests' threads come and go meanwhile.
+        assert!(!Named::ThreadCreate.profile().sample.is_empty());
+    }
+}

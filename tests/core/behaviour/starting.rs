@@ -1,0 +1,125 @@
+//! First contact: what a start refuses and says, and what `-t` finds out before.
+
+use std::os::unix::net::UnixDatagram;
+use support::{DEADLINE, Server};
+
+/// What `-t` says of a configuration: its status, and its lines after the name of the file.
+fn checked(config: &str) -> (Option<i32>, Vec<String>) {
+    let mut server = Server::launch(Some(config), &["-t"]);
+    let file = format!("{}:", server.path("server.conf").display());
+    let (code, output) = server.wait_for_exit();
+    let line = |line: &str| line.trim_start_matches("nats-server: ").replace(&file, "");
+    (code, output.lines().map(line).collect())
+}
+
+/// `-t` called all of these valid, and the start refused each.
+#[test]
+fn a_check_finds_everything_that_a_start_refuses_with_its_place() {
+    let config = "port: 70000\n\
+                  http: 'localhost:8222'\n\
+                  prof_port: 8222\n\
+                  max_payload: 9000\n\
+                  max_pending: 8000\n\
+                  lame_duck_grace_period: '3m'\n\
+                  client_advertise: 'a:b:c'\n\
+                  no_auth_user: nobody\n\
+                  system_account: MISSING\n\
+                  log_file: '/nonexistent/nats.log'\n\
+                  jetstream { store_dir: '/dev/null/js' }\n\
+                  server_name: x\n";
+    let (code, lines) = checked(config);
+    assert_eq!(code, Some(1), "{lines:?}");
+    for (place, text) in [
+        ("1:0", "Error listening on port: 0.0.0.0:70000"),
+        ("3:1", "port 8222 is that for monitoring already"),
+        ("4:1", "max_payload (9000) cannot be higher than max_pending (8000)"),
+        ("6:1", "lame duck grace period (3m0s) should be strictly lower"),
+        ("7:1", "Error setting server INFO with ClientAdvertise value of a:b:c"),
+        ("8:1", "no_auth_user: \"nobody\" present, but users/nkeys are not defined"),
+        ("9:1", "error resolving system account: account missing"),
+        ("10:1", "open /nonexistent/nats.log: no such file or directory"),
+        ("11:13", "Can't start JetStream: storage directory is not a directory"),
+    ] {
+        let expected = format!("{place}: {text}");
+        assert!(lines.iter().any(|line| line.starts_with(&expected)), "{expected} in {lines:#?}");
+    }
+}
+
+#[test]
+fn a_check_of_a_good_file_leaves_nothing_behind() {
+    let (code, lines) =
+        checked("jetstream { store_dir: './js' }\npid_file: './nats.pid'\nport: 4222");
+    assert_eq!((code, lines.len()), (Some(0), 1), "{lines:?}");
+    assert!(lines[0].contains(" is valid (sha256:"), "{lines:?}");
+    let mut server = Server::launch(Some("jetstream { store_dir: './js' }"), &["-t"]);
+    assert_eq!(server.wait_for_exit().0, Some(0));
+    assert!(!server.path("js").exists());
+}
+
+/// The configuration of the official image is one of these.
+#[test]
+fn a_cluster_without_routes_waits_for_others() {
+    let config = "cluster { name: c, listen: \"127.0.0.1:-1\", authorization { user: r, password: p }, \
+                  routes: [] }";
+    let server = Server::start(config);
+    server.wait_for_log("Listening for route connections on ");
+    server.client("").expect_nothing();
+    assert_eq!(checked(config).0, Some(0));
+}
+
+#[test]
+fn a_taken_port_is_named_with_a_way_out() {
+    let first = Server::start("");
+    let config = format!("listen: \"{}\"", first.address());
+    let (code, output) = Server::launch(Some(&config), &[]).wait_for_exit();
+    assert_eq!(code, Some(1), "{output}");
+    let port = first.port();
+    let hint = format!("Another process listens on port {port}: stop it, or choose another port");
+    assert!(output.contains("address already in use") && output.contains(&hint), "{output}");
+}
+
+#[test]
+fn an_unknown_flag_is_named_last_and_fails() {
+    let (code, output) = Server::launch(None, &["--prot", "4333"]).wait_for_exit();
+    assert_eq!(code, Some(1));
+    let last: Vec<&str> = output.lines().rev().take(2).collect();
+    assert_eq!(last, ["  Did you mean --port?", "flag provided but not defined: -prot"]);
+}
+
+/// Without `store_dir`, streams of a service went to a directory that each stop empties.
+#[test]
+fn a_service_of_systemd_is_ready_when_it_says_so_and_stores_in_its_directory() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let socket = directory.path().join("notify");
+    let listener = UnixDatagram::bind(&socket).expect("a socket");
+    listener.set_read_timeout(Some(DEADLINE)).expect("a timeout");
+    let path = |path: &std::path::Path| path.to_str().expect("UTF-8").to_owned();
+    let variables = [
+        ("NOTIFY_SOCKET", path(&socket)),
+        ("STATE_DIRECTORY", format!("{}:/nonexistent", path(directory.path()))),
+    ];
+    let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
+    let server = Server::start_with_variables(&variables, "jetstream: enabled");
+    let mut text = [0; 64];
+    let length = listener.recv(&mut text).expect("a message");
+    assert_eq!(&text[..length], b"READY=1");
+    server.wait_for_log(&format!("Store Directory: \"{}/jetstream\"", directory.path().display()));
+    assert!(directory.path().join("jetstream").is_dir());
+}
+
+#[test]
+fn lines_in_json_have_fields_for_connection_account_user_and_subject() {
+    let server = Server::start(
+        "log_format: json\naccounts { A { users: [ {user: u, password: p, permissions: {publish: x}} ] } }",
+    );
+    let mut client = server.client("\"user\":\"u\",\"pass\":\"p\"");
+    client.send("PUB secret.plans 0\r\n\r\n");
+    let line = server.wait_for_log("Publish Violation");
+    let line: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+    let cid = client.info["client_id"].clone();
+    assert_eq!(
+        (&line["cid"], &line["account"], &line["user"], &line["subject"]),
+        (&cid, &"A".into(), &"u".into(), &"secret.plans".into()),
+        "{line}"
+    );
+}

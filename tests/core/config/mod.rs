@@ -1,0 +1,11 @@
+//! Configurations from text to checked options, with every text an operator may see.
+//!
+//! The expected texts were compared with those of the reference server.
+
+mod accounts;
+mod blocks;
+mod helpers;
+mod language;
+mod misuse;
+mod top_level;
+mod validation;

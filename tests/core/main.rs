@@ -1,0 +1,10 @@
+//! One server without JetStream: protocols, configuration, logging and monitoring.
+
+mod behaviour;
+mod config;
+mod internal;
+mod logging;
+mod monitoring;
+mod reload;
+mod system;
+mod websocket;

@@ -1,0 +1,278 @@
+//! What is asked of all servers at once: who answers, and with what.
+
+use crate::system::{ACCOUNTS, PendingRequest, id};
+use serde_json::Value;
+use support::Server;
+
+const PING: &str = "$SYS.REQ.SERVER.PING";
+
+/// A server of that name, with tags and in the cluster `TEST_CLUSTER`, and who asks it.
+fn start(name: &str, tags: &str) -> (Server, PendingRequest) {
+    let server = Server::start(&format!(
+        "{ACCOUNTS}\nserver_name: {name}\nserver_tags: [{tags}]\ncluster {{ name: TEST_CLUSTER }}"
+    ));
+    let requester = PendingRequest::new(&server, "sys");
+    (server, requester)
+}
+
+#[test]
+fn clients_are_told_the_name_of_the_cluster() {
+    let (server, mut requester) = start("S1", "");
+    assert_eq!(server.connect().info["cluster"], "TEST_CLUSTER");
+    assert_eq!(requester.ask(PING, "")["server"]["cluster"], "TEST_CLUSTER");
+}
+
+#[test]
+fn every_document_is_answered_with_its_options_and_whatever_header() {
+    let (_server, mut requester) = start("S1", "");
+    let header = "NATS/1.0\r\nheader: for header sake\r\n\r\n";
+    let table: [(&str, &str, &[&str]); 32] = [
+        ("VARZ", "", &["now", "cpu", "system_account"]),
+        ("SUBSZ", "", &["num_subscriptions", "num_cache"]),
+        ("CONNZ", "", &["now", "connections"]),
+        ("ROUTEZ", "", &["now", "routes"]),
+        ("GATEWAYZ", "", &["now", "outbound_gateways", "inbound_gateways"]),
+        ("LEAFZ", "", &["now", "leafs"]),
+        ("SUBSZ", "{}", &["num_subscriptions", "num_cache"]),
+        ("CONNZ", "{}", &["now", "connections"]),
+        ("ROUTEZ", "{}", &["now", "routes"]),
+        ("GATEWAYZ", "{}", &["now", "outbound_gateways", "inbound_gateways"]),
+        ("LEAFZ", "{}", &["now", "leafs"]),
+        ("ACCOUNTZ", "{}", &["now", "accounts"]),
+        ("SUBSZ", r#"{"limit":5}"#, &["num_subscriptions", "num_cache"]),
+        ("CONNZ", r#"{"limit":5}"#, &["now", "connections"]),
+        ("ROUTEZ", r#"{"subscriptions_detail":true}"#, &["now", "routes"]),
+        ("GATEWAYZ", r#"{"accounts":true}"#, &["now", "outbound_gateways", "inbound_gateways"]),
+        ("LEAFZ", r#"{"subscriptions":true}"#, &["now", "leafs"]),
+        ("ACCOUNTZ", r#"{"account":"$SYS"}"#, &["now", "account_detail"]),
+        ("LEAFZ", r#"{"account":"$SYS"}"#, &["now", "leafs"]),
+        ("ROUTEZ", r#"{"cluster":""}"#, &["now", "routes"]),
+        ("ROUTEZ", r#"{"name":""}"#, &["now", "routes"]),
+        ("ROUTEZ", r#"{"cluster":"TEST_CLUSTER"}"#, &["now", "routes"]),
+        ("ROUTEZ", r#"{"cluster":"CLUSTER"}"#, &["now", "routes"]),
+        ("ROUTEZ", r#"{"cluster":"TEST_CLUSTER","subscriptions":true}"#, &["now", "routes"]),
+        ("JSZ", "", &["now", "disabled"]),
+        ("HEALTHZ", "", &["status"]),
+        ("HEALTHZ", r#"{"js-enabled-only":true}"#, &["status"]),
+        ("HEALTHZ", r#"{"js-server-only":true}"#, &["status"]),
+        ("HEALTHZ", r#"{"js-meta-only":true}"#, &["status"]),
+        ("EXPVARZ", "", &["memstats", "cmdline"]),
+        ("IPQUEUESZ", "", &["System recvQ"]),
+        ("VARZ", "{}", &["now", "cpu", "system_account"]),
+    ];
+    for (name, options, keys) in table {
+        let response = requester.respond_with(&format!("{PING}.{name}"), header, options).json();
+        assert_eq!(response["server"]["name"], "S1", "{name} {options}");
+        assert!(response.get("error").is_none(), "{name} {options}: {response}");
+        for key in keys {
+            assert!(!response["data"][key].is_null(), "{name} {options}: {key} in {response}");
+        }
+    }
+}
+
+#[test]
+fn statistics_are_answered_to_parts_of_names_and_to_unknown_options() {
+    let (_server, mut requester) = start("A_SRV", "");
+    for body in [
+        r#"{"cluster":"TEST"}"#,
+        r#"{"cluster":"CLUSTER"}"#,
+        r#"{"server_name":"SRV"}"#,
+        r#"{"server_name":"_"}"#,
+        r#"{"host":"127.0.0.1"}"#,
+        r#"{"host":"127.0.0.1", "cluster":"CLUSTER", "name":"SRV"}"#,
+        "{\n  \"host\": \"127.0.0.1\",\n  \"cluster\": \"CLUSTER\",\n  \"server_name\": \"SRV\"\n}",
+    ] {
+        let response = requester.ask(PING, body);
+        assert_eq!(response["server"]["name"], "A_SRV", "{body}");
+        assert!(response["statsz"]["start"].is_string(), "{body}");
+    }
+    for body in [
+        r#"{"cluster":"DOESNOTEXIST"}"#,
+        r#"{"host":"DOESNOTEXIST"}"#,
+        r#"{"server_name":"DOESNOTEXIST"}"#,
+        "{\n  \"cluster\": \"DOESNOTEXIST\"\n}",
+        "{\n  \"host\": \"DOESNOTEXIST\"\n}",
+        "{\n  \"server_name\": \"DOESNOTEXIST\"\n}",
+        r#"{"cluster":"TEST","server_name":"DOESNOTEXIST"}"#,
+    ] {
+        requester.is_ignored(PING, body);
+    }
+}
+
+#[test]
+fn servers_with_all_the_tags_answer() {
+    let mut servers = [start("srv-A", r#""foo", "bar""#), start("srv-B", r#""bar", "baz""#)];
+    for (tags, who) in [
+        (r#"["none"]"#, [false, false]),
+        (r#"["foo"]"#, [true, false]),
+        (r#"["foo","bar"]"#, [true, false]),
+        (r#"["baz"]"#, [false, true]),
+        (r#"["bar"]"#, [true, true]),
+        (r#"["foo","baz"]"#, [false, false]),
+    ] {
+        let subject = format!("{PING}.VARZ");
+        let body = format!(r#"{{"tags":{tags}}}"#);
+        for ((server, requester), responses) in servers.iter_mut().zip(who) {
+            if responses {
+                let response = requester.ask(&subject, &body);
+                assert_eq!(response["server"]["id"], id(server), "{tags}");
+                assert_eq!(response["data"]["tags"], response["server"]["tags"], "{tags}");
+                assert_eq!(response["server"]["tags"].as_array().map(Vec::len), Some(2), "{tags}");
+            } else {
+                requester.is_ignored(&subject, &body);
+            }
+        }
+    }
+}
+
+#[test]
+fn an_exact_name_is_not_the_beginning_of_another() {
+    let (_one, mut of_one) = start("srv1", "");
+    let (_ten, mut of_ten) = start("srv10", "");
+    let subject = format!("{PING}.VARZ");
+    let exact = |name: &str| format!(r#"{{"server_name":"{name}","exact_match":true}}"#);
+    for _ in 0..10 {
+        of_one.is_ignored(&subject, &exact("srv10"));
+        of_ten.is_ignored(&subject, &exact("srv1"));
+        assert_eq!(of_one.ask(&subject, &exact("srv1"))["server"]["name"], "srv1");
+        assert_eq!(of_ten.ask(&subject, &exact("srv10"))["server"]["name"], "srv10");
+    }
+    // Without that, a part is enough.
+    assert_eq!(of_ten.ask(&subject, r#"{"server_name":"srv1"}"#)["server"]["name"], "srv10");
+}
+
+#[test]
+fn statistics_do_not_wait_for_a_request_that_takes_long() {
+    let (server, mut requester) = start("S1", "");
+    let id = id(&server);
+    // All come over one connection, so what is answered first arrives first.
+    requester.send(&format!("{PING}.PROFILEZ"), "", r#"{"name":"cpu","duration":2000000000}"#);
+    for subject in
+        [PING.to_owned(), format!("{PING}.STATSZ"), format!("$SYS.REQ.SERVER.{id}.STATSZ")]
+    {
+        let response = requester.ask(&subject, "");
+        assert!(response["statsz"]["start"].is_string(), "{subject}: {response}");
+    }
+    let profile: Value = requester.next_response().json();
+    assert_eq!(profile["data"]["error"], "");
+}
+
+#[test]
+fn what_another_server_measured_of_nothing_is_nothing() {
+    let server = Server::start(
+        "accounts {
+            $SYS { users: [{user: sys, password: x}] },
+            A { users: [{user: a, password: x}],
+                exports: [{service: svc, latency: results}, {service: silent}] },
+            B { users: [{user: b, password: x}], imports: [
+                {service: {account: A, subject: svc}}, {service: {account: A, subject: silent}}] }
+        }",
+    );
+    let mut pending = PendingRequest::new(&server, "sys");
+    // The service sees the subjects of the replies that are awaited.
+    let mut service = server.client(&crate::system::user("a"));
+    service.send("SUB svc 1\r\nSUB silent 2\r\nSUB results 3\r\n");
+    service.expect_nothing();
+    let mut requester = server.client(&crate::system::user("b"));
+    requester.send("SUB in 1\r\n");
+    let mut awaited = vec!["_INBOX.22".to_owned()];
+    for subject in ["svc", "silent"] {
+        requester.send(format!("PUB {subject} in 0\r\n\r\n"));
+        let (line, _) = service.message();
+        awaited.push(line.split(' ').nth(3).expect("a reply subject").to_owned());
+    }
+    // The last token of the subject is the hash of the server's name.
+    let subsz = pending.ask(&format!("{PING}.SUBSZ"), r#"{"subscriptions":true,"limit":1000}"#);
+    let all = subsz["data"]["subscriptions_list"].as_array().expect("a list").clone();
+    let mut subjects = all.iter().filter_map(|s| s.as_str().or_else(|| s["subject"].as_str()));
+    let subject = subjects.find(|s| s.starts_with("$SYS.LATENCY.M2.")).expect("it listens");
+    let mut bodies = vec![String::new(), "{".to_owned(), "5".to_owned(), "null".to_owned()];
+    for account in ["NONSENSE", "A", "B"] {
+        for reply in &awaited {
+            bodies.push(format!(r#"{{"account":"{account}","req_id":"{reply}"}}"#));
+        }
+    }
+    for body in bodies {
+        pending.wire.send(format!("PUB {subject} {}\r\n{body}\r\n", body.len()));
+        // Requests are served in order, so it has been looked at then.
+        assert_eq!(pending.ask(&format!("{PING}.IDZ"), "")["id"], id(&server), "{body}");
+    }
+    service.expect_nothing();
+    // The replies still find their way, and what was measured here is told once.
+    for reply in &awaited[1..] {
+        service.send(format!("PUB {reply} 2\r\nok\r\n"));
+        assert_eq!(requester.message().1, b"ok");
+    }
+    assert!(service.message().0.starts_with("MSG results "));
+    service.expect_nothing();
+}
+
+/// A server whose account `F` counts its subscribers.
+fn counting() -> Server {
+    Server::start(
+        "accounts {
+            $SYS { users: [{user: sys, password: x}],
+                exports: [{service: \"$SYS.DEBUG.SUBSCRIBERS\"}] },
+            F { users: [{user: f, password: x}], imports: [
+                {service: {account: \"$SYS\", subject: \"$SYS.DEBUG.SUBSCRIBERS\"}}] },
+            G { users: [{user: g, password: x}] }
+        }",
+    )
+}
+
+fn count(requester: &mut PendingRequest, what: &str) -> u32 {
+    let body = requester.respond("$SYS.DEBUG.SUBSCRIBERS", what).body;
+    String::from_utf8(body).expect("text").parse().expect("a number")
+}
+
+#[test]
+fn an_account_counts_its_subscribers_by_wildcards() {
+    let server = counting();
+    let mut requester = PendingRequest::new(&server, "f");
+    assert_eq!(count(&mut requester, "foo.bar"), 0);
+    let mut clients = Vec::new();
+    for n in 1..=50 {
+        let mut client = server.client(&crate::system::user("f"));
+        client.send(format!("SUB foo.bar.{n} 1\r\nSUB {n} 2\r\n"));
+        client.sync();
+        clients.push(client);
+    }
+    // What another account has is not counted.
+    let mut other = server.client(&crate::system::user("g"));
+    other.send("SUB foo.bar.22 1\r\n");
+    other.sync();
+    assert_eq!(count(&mut requester, "foo.bar.*"), 50);
+    assert_eq!(count(&mut requester, "foo.>"), 50);
+    assert_eq!(count(&mut requester, "foo.bar.22"), 1);
+    let inboxes = count(&mut requester, "_INBOX.*");
+    assert_eq!(inboxes, 1, "that of the question");
+    assert_eq!(count(&mut requester, ">"), 100 + inboxes);
+}
+
+#[test]
+fn an_account_counts_its_subscribers_by_queue_group() {
+    let server = counting();
+    let mut requester = PendingRequest::new(&server, "f");
+    let mut clients = Vec::new();
+    for (group, of_baz, size) in [("QG.11", "QG.33", 10), ("QG.22", "QG.22", 23)] {
+        for n in 1..=size {
+            let mut client = server.client(&crate::system::user("f"));
+            client.send(format!("SUB foo.bar.{n} {group} 1\r\nSUB foo.baz {of_baz} 2\r\n"));
+            client.sync();
+            clients.push(client);
+        }
+    }
+    for (what, expected) in [
+        ("foo.bar.*", 33),
+        ("foo.bar.22 QG.22", 1),
+        ("foo.bar.2", 2),
+        ("foo.baz", 33),
+        ("foo.baz QG.22", 23),
+        ("foo.bar.> QG.11", 10),
+        ("*.baz QG.22", 23),
+        ("foo.*.22 QG.22", 1),
+        ("foo.baz QG.11", 0),
+    ] {
+        assert_eq!(count(&mut requester, what), expected, "{what}");
+    }
+}

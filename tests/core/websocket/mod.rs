@@ -1,0 +1,27 @@
+//! Clients over WebSocket, seen from the sockets.
+//!
+//! What users of the reference met, and the test that shows what happens here:
+//!
+//! | Report | Test |
+//! |---|---|
+//! | nats-server#5553: compression takes ten times the memory | `operation::idle_clients_with_compression_take_no_more_memory` |
+//! | ingress-nginx#2917: a proxy closes what is silent | `operation::pings_have_an_interval_of_their_own` |
+//! | #7924, #2514: all clients seem to come from the proxy | `login::a_source_restriction_believes_the_proxy_protocol_but_not_x_forwarded_for` |
+//! | #5047, #7582: an authorization service sees no cookies | `login::an_authorization_service_is_told_what_the_cookies_say` |
+
+mod frames;
+mod login;
+mod operation;
+mod tls;
+mod upgrade;
+mod wire;
+
+use support::{Server, connect_line};
+
+/// The members of a WebSocket block without TLS.
+const PLAIN: &str = "listen: \"127.0.0.1:-1\", no_tls: true";
+
+/// A server with a WebSocket port; `members` are those of its block, `others` more configuration.
+fn start(members: &str, others: &str) -> Server {
+    Server::start(&format!("websocket {{ {PLAIN}\n{members} }}\n{others}"))
+}

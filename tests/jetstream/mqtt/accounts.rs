@@ -1,0 +1,272 @@
+//! Devices among the accounts: permissions, imports, mappings, tokens, authorization services.
+
+use super::start;
+use nats_server::base::jwt::account::JetStreamLimits;
+use nats_server::base::jwt::{
+    AuthorizationResponse, Base, UserClaims, decode_authorization_request,
+};
+use nkeys::KeyPair;
+use support::mqtt_wire::{Device, Hello};
+use support::realm::{Realm, Tenant, now};
+use support::{Server, wait_until};
+
+fn connect(server: &Server, id: &str, user: &str) -> Device {
+    Device::connect(server, &Hello::clean(id).user(user, "p"))
+}
+
+#[test]
+fn what_a_user_must_not_see_comes_by_no_way() {
+    let server = start(
+        "",
+        r#"authorization { users: [{ user: pub, password: p }
+            { user: sub, password: p, permissions: {
+                subscribe: { allow: ">", deny: ["secret.>"] } } }] }"#,
+    );
+    let mut publisher = connect(&server, "publisher", "pub");
+    let lasting = Hello::new("sub").user("sub", "p");
+    let mut device = Device::connect(&server, &lasting);
+    assert_eq!(device.subscribe(&[("secret/#", 0), ("#", 1)]), [0x80, 1]);
+    publisher.publish("secret/live", 0, false, "hidden");
+    publisher.publish("live", 0, false, "shown");
+    assert_eq!(device.receive().brief(), ("live", "shown", 0));
+    device.leave();
+    publisher.publish("secret/later", 1, false, "hidden");
+    publisher.publish("later", 1, false, "shown");
+    let mut device = Device::connect(&server, &lasting);
+    assert_eq!(device.receive().brief(), ("later", "shown", 1));
+    publisher.publish("secret/kept", 0, true, "hidden");
+    publisher.publish("kept", 0, true, "shown");
+    let retained = connect(&server, "fresh", "sub").retained("#");
+    let retained: Vec<_> = retained.iter().map(support::mqtt_wire::Message::brief).collect();
+    assert_eq!(retained, [("kept", "shown", 0)]);
+}
+
+#[test]
+fn subjects_of_the_server_itself_are_closed_to_devices() {
+    let server = start(
+        "",
+        r#"authorization { users: [{ user: all, password: p }
+            { user: some, password: p, permissions: { publish: "foo.>", subscribe: "foo.>" } }
+            { user: without, password: p, permissions: {
+                subscribe: { allow: foo, deny: "$MQTT.sub.>" } } }] }"#,
+    );
+    let filters = ["$MQTT/#", "$MQTT/msgs/#", "$MQTT/deliver/pubrel/+", "$MQTT/sub/foo/bar"];
+    for user in ["all", "some"] {
+        let mut device = connect(&server, user, user);
+        for filter in filters {
+            assert_eq!(device.subscribe(&[(filter, 1)]), [0x80], "{user} {filter}");
+        }
+    }
+    // The server would have no subject for the consumer's deliveries.
+    assert_eq!(connect(&server, "without", "without").subscribe(&[("foo", 1)]), [0x80]);
+    // Nobody ends the session of another by saying that it was taken over.
+    let mut victim = connect(&server, "victim", "some");
+    victim.subscribe(&[("foo/+", 1)]);
+    let mut observer = server.client(r#""user":"all","pass":"p""#);
+    observer.send("SUB $MQTT.msgs.> 1\r\n");
+    observer.sync();
+    let mut attacker = connect(&server, "attacker", "some");
+    let hash = nats_server::connections::mqtt::names::IdHash::of("victim");
+    let topic = format!("$MQTT/JSA/other/SP/{hash}/x");
+    let notice = r#"{"stream":"$MQTT_sess","seq":999}"#;
+    attacker.publish(&topic, 0, false, notice);
+    attacker.publish("$MQTT/msgs/foo/bar", 0, false, "injected");
+    attacker.publish("foo/bar", 0, false, "still there");
+    assert_eq!(victim.message().brief(), ("foo/bar", "still there", 0));
+    observer.expect_nothing();
+}
+
+#[test]
+fn retained_messages_go_when_their_users_may_not_publish_any_more() {
+    let config = |allowed: &str| {
+        format!(
+            "authorization {{ users: [{{ user: reader, password: p }}\n\
+             {{ user: writer, password: p, permissions: {{ publish: [{allowed}] }} }}] }}"
+        )
+    };
+    let server = start("", &config("will, a, b"));
+    let mut writer = connect(&server, "writer", "writer");
+    for topic in ["a", "b", "c"] {
+        writer.publish(topic, 1, true, topic);
+    }
+    // A will is retained with the same right.
+    for topic in ["will", "no"] {
+        let hello =
+            Hello::clean(&format!("{topic}-dies")).user("writer", "p").will(topic, topic, 1, true);
+        drop(Device::connect(&server, &hello));
+    }
+    server.wait_for_log("Publish Violation - Subject \"no\"");
+    let kept = || {
+        let messages = connect(&server, "reader", "reader").retained("#");
+        let mut topics: Vec<String> = messages.into_iter().map(|message| message.topic).collect();
+        topics.sort();
+        topics.join(" ")
+    };
+    wait_until("the will is kept", || (kept() == "a b will").then_some(()));
+    server.reload(&super::config("", &config("a"))).expect("reloads");
+    wait_until("the others are removed", || (kept() == "a").then_some(()));
+}
+
+#[test]
+fn streams_of_other_accounts_reach_devices_live() {
+    let server = start(
+        "",
+        r#"accounts {
+            org { jetstream: enabled, users: [{ user: org, password: p }]
+                imports: [{ stream: { account: device, subject: foo }, prefix: org }] }
+            device { users: [{ user: device, password: p }], exports: [{ stream: foo }] }
+        }"#,
+    );
+    let mut devices = [connect(&server, "0", "org"), connect(&server, "1", "org")];
+    devices[0].subscribe(&[("org/foo", 0)]);
+    devices[1].subscribe(&[("org/foo", 1)]);
+    let mut nats = server.client(r#""user":"device","pass":"p""#);
+    nats.send("PUB foo 3\r\nmsg\r\n");
+    for device in &mut devices {
+        assert_eq!(device.message().brief(), ("org/foo", "msg", 0));
+        device.expect_nothing();
+    }
+}
+
+#[test]
+fn mappings_and_imports_meet() {
+    let server = start(
+        "",
+        r#"accounts {
+            A { jetstream: enabled, users: [{ user: a, password: p }]
+                mappings: { bar: foo }, exports: [{ service: bar }, { stream: "s.>" }] }
+            B { jetstream: enabled, users: [{ user: b, password: p }]
+                mappings: { foo: bar }
+                imports: [{ service: { account: A, subject: bar } }
+                          { stream: { account: A, subject: "s.>" }, to: "t.>" }] }
+        }"#,
+    );
+    let mut listeners = Vec::new();
+    for (user, topic) in [("a", "foo"), ("a", "bar"), ("b", "foo"), ("b", "bar")] {
+        for qos in [0, 1] {
+            let id = format!("{user}-{topic}-{qos}");
+            let mut device = connect(&server, &id, user);
+            assert_eq!(device.subscribe(&[(topic, qos), ("t/+", qos)]), [qos, qos]);
+            // What is published to foo becomes bar in B, and foo again in A.
+            listeners.push((
+                device,
+                topic,
+                qos,
+                id == format!("a-foo-{qos}") || id == format!("b-bar-{qos}"),
+            ));
+        }
+    }
+    let mut nats = server.client(r#""user":"b","pass":"p""#);
+    nats.send("PUB foo 4\r\nnats\r\n");
+    nats.sync();
+    let mut publisher = connect(&server, "publisher", "b");
+    publisher.publish("foo", 0, false, "qos0");
+    publisher.publish("foo", 1, false, "qos1");
+    for (device, topic, qos, hears) in &mut listeners {
+        if !*hears {
+            device.expect_nothing();
+            continue;
+        }
+        assert_eq!(device.message().brief(), (*topic, "nats", 0));
+        assert_eq!(device.message().brief(), (*topic, "qos0", 0));
+        assert_eq!(device.receive().brief(), (*topic, "qos1", *qos));
+    }
+    // A stream comes once to each, under the name of the importing account.
+    let mut other = connect(&server, "other", "a");
+    other.publish("s/1", 0, false, "stream");
+    for (device, ..) in listeners.iter_mut().skip(4) {
+        assert_eq!(device.message().brief(), ("t/1", "stream", 0));
+        device.expect_nothing();
+    }
+}
+
+const UNLIMITED: JetStreamLimits = JetStreamLimits {
+    memory_storage: -1,
+    disk_storage: -1,
+    streams: -1,
+    consumers: -1,
+    max_ack_pending: 0,
+    memory_max_stream_bytes: 0,
+    disk_max_stream_bytes: 0,
+    max_bytes_required: false,
+};
+
+#[test]
+fn a_token_may_stand_for_the_password() {
+    let realm = Realm::new();
+    let mut tenant = Tenant::new("A");
+    tenant.claims.account.limits.jetstream = UNLIMITED;
+    let server = start("", &realm.memory(&[&tenant]));
+    let code = |kinds: Option<&[&str]>, bearer: bool| {
+        let user = tenant.user_with(|claims| {
+            claims.user.bearer_token = bearer;
+            claims.user.allowed_connection_types =
+                kinds.map(|kinds| kinds.iter().map(|kind| (*kind).to_owned()).collect());
+        });
+        Device::open(&server).hello(&Hello::clean("a").user("ignored", &user.jwt))
+    };
+    assert_eq!(code(None, true), 0);
+    assert_eq!(code(Some(&["STANDARD", "mqtt"]), true), 0);
+    assert_eq!(code(Some(&["MQTT", "SomeNewType"]), true), 0);
+    assert_eq!(code(Some(&["STANDARD"]), true), 5);
+    assert_eq!(code(Some(&["SomeNewType"]), true), 5);
+    // There is no challenge that it could sign.
+    assert_eq!(code(None, false), 5);
+}
+
+#[test]
+fn an_authorization_service_is_told_of_the_client_id_and_of_tokens() {
+    let issuer = KeyPair::new_account();
+    let server = start(
+        "",
+        &format!(
+            "authorization {{ timeout: 20, users: [{{ user: auth, password: p }}]\n\
+             auth_callout {{ issuer: {}, auth_users: [auth] }} }}",
+            issuer.public_key()
+        ),
+    );
+    let mut service = server.client(r#""user":"auth","pass":"p""#);
+    service.send("SUB $SYS.REQ.USER.AUTH 1\r\n");
+    service.sync();
+    let token = UserClaims::new(&KeyPair::new_user().public_key());
+    let token = token.encode(&issuer, now()).expect("claims");
+    for (password, jwt) in [(token.as_str(), token.as_str()), ("opaque.to.us", "")] {
+        let mut device = Device::open(&server);
+        device.send(Hello::clean("thermometer").user("u", password).packet());
+        let (line, body) = service.message();
+        let request = String::from_utf8(body).expect("text");
+        let request = decode_authorization_request(&request).expect("a request");
+        assert_eq!(request.client_info.mqtt_id, "thermometer");
+        assert_eq!(request.client_info.client_type, "mqtt");
+        assert_eq!((&*request.connect_opts.pass, &*request.connect_opts.jwt), (password, jwt));
+        let mut claims = UserClaims::new(&request.user_nkey);
+        claims.base.audience = "$G".to_owned();
+        let response = AuthorizationResponse {
+            base: Base {
+                subject: request.user_nkey.clone(),
+                audience: request.server_id.id.clone(),
+                ..Base::default()
+            },
+            jwt: claims.encode(&issuer, now()).expect("claims"),
+            ..AuthorizationResponse::default()
+        };
+        let response = response.encode(&issuer, now()).expect("claims");
+        let reply = line.split(' ').nth(3).expect("a reply subject");
+        service.send(format!("PUB {reply} {}\r\n{response}\r\n", response.len()));
+        assert_eq!(device.expect(0x20), [0, 0]);
+    }
+}
+
+#[test]
+fn an_opaque_password_goes_with_the_default_sentinel() {
+    let realm = Realm::new();
+    let mut tenant = Tenant::new("A");
+    tenant.claims.account.limits.jetstream = UNLIMITED;
+    let sentinel = tenant.user_with(|claims| claims.user.bearer_token = true);
+    let config = format!("{}default_sentinel: {}", realm.memory(&[&tenant]), sentinel.jwt);
+    let server = start("", &config);
+    // Two points make no token.
+    for password in ["opaque", "opaque.to.us"] {
+        Device::connect(&server, &Hello::clean("a").user("ignored", password));
+    }
+}

@@ -1,0 +1,132 @@
+//! Devices that do what they should not, and others that do not notice.
+
+use super::start;
+use support::mqtt_wire::{Device, Hello, packet, port_of, text};
+use support::{Server, wait_until};
+
+/// A device that is there all the time gets its message.
+fn check(server: &Server, witness: &mut Device) {
+    let mut publisher = Device::connect(server, &Hello::clean("check"));
+    publisher.publish("witness", 1, false, "well");
+    assert_eq!(witness.receive().brief(), ("witness", "well", 1));
+    publisher.leave();
+}
+
+fn witness(server: &Server) -> Device {
+    let mut witness = Device::connect(server, &Hello::clean("witness"));
+    assert_eq!(witness.subscribe(&[("witness", 1)]), [1]);
+    witness
+}
+
+/// Topics and filters as deep as they can be, in all that a topic can be in.
+#[test]
+fn the_deepest_topics_are_like_others() {
+    let server = start("", "");
+    let mut witness = witness(&server);
+    for topic in ["/".repeat(65_535), "a/".repeat(32_767), ".".repeat(65_535), "a".repeat(65_535)] {
+        let name = topic.get(..3).expect("long").to_owned();
+        let will = Hello::clean("deep").will(&topic, "gone", 1, true);
+        let mut device = Device::connect(&server, &will);
+        let codes = device.subscribe(&[(&topic, 1)]);
+        device.send(device.publish_packet(&topic, 1, 0, &[], b"x"));
+        if codes == [1] {
+            assert!(device.receive().topic == topic, "{name}");
+        }
+        let id = 77_u16;
+        device.send(device.publish_packet(&topic, 2, id, &[], b"y"));
+        // It is stored and acknowledged, or refused; the server lives.
+        while let Some((first, body)) = device.packet() {
+            if first == 0x40 && body == id.to_be_bytes() {
+                break;
+            }
+        }
+        drop(device);
+        check(&server, &mut witness);
+    }
+    // A filter with a wildcard in each level, and what it would match.
+    let mut device = Device::connect(&server, &Hello::clean("wild"));
+    device.subscribe(&[(&"+/".repeat(32_767), 0), (&format!("{}#", "+/".repeat(32_000)), 0)]);
+    device.send(device.publish_packet(&"b/".repeat(32_767), 0, 0, &[], b"z"));
+    check(&server, &mut witness);
+}
+
+/// Many connections fight for one client id, and do not wait for replies.
+#[test]
+fn a_storm_of_takeovers_ends_with_one_winner() {
+    let server = start("", "http: \"127.0.0.1:-1\"");
+    let mut witness = witness(&server);
+    let at = port_of(&server);
+    for _ in 0..5 {
+        let mut all: Vec<Device> = (0..60).map(|_| Device::at(at)).collect();
+        let subscribe = packet(0x82, &[&[0, 1][..], &text("storm"), &[1]].concat());
+        for device in &mut all {
+            device.send([Hello::new("same").packet(), subscribe.clone()].concat());
+        }
+        check(&server, &mut witness);
+    }
+    server.wait_for_monitor("/connz", |connz| {
+        let count = connz["num_connections"].as_u64().unwrap_or(99);
+        count <= 2
+    });
+    let mut last = wait_until("a new one is let in", || {
+        let mut device = Device::at(at);
+        device.send(Hello::new("same").packet());
+        matches!(device.packet(), Some((0x20, body)) if body[1] == 0).then_some(device)
+    });
+    assert_eq!(last.subscribe(&[("storm", 1)]), [1]);
+    last.publish("storm", 1, false, "over");
+    check(&server, &mut witness);
+}
+
+/// Packets that are begun and never end, ids of 64 KiB, and connections that say nothing.
+#[test]
+fn half_a_packet_takes_little_and_long_ids_are_served() {
+    let server = start("", "http: \"127.0.0.1:-1\"");
+    let mut witness = witness(&server);
+    let at = port_of(&server);
+    let before = server.resident_bytes();
+    let mut silent = Vec::new();
+    for n in 0..500_usize {
+        let mut device = Device::at(at);
+        // As long as a packet may be before CONNECT is accepted.
+        device.send([&[0x10, 0xf0, 0xff, 0x3f][..], &text("MQTT")[..n % 7]].concat());
+        silent.push(device);
+    }
+    let id = |n: usize| format!("{n:03}{}", "i".repeat(65_532));
+    let mut long: Vec<Device> =
+        (0..20).map(|n| Device::connect(&server, &Hello::new(&id(n)))).collect();
+    for device in &mut long {
+        assert_eq!(device.subscribe(&[("long", 2)]), [2]);
+    }
+    witness.publish("long", 2, false, "x");
+    for device in &mut long {
+        assert_eq!(device.receive().brief(), ("long", "x", 2));
+    }
+    check(&server, &mut witness);
+    let after = server.resident_bytes();
+    assert!(after < before + 64 * 1024 * 1024, "{} MiB", (after - before) >> 20);
+    server.monitor("/connz?subs=1");
+}
+
+/// A device that asks for much and reads nothing is closed, or its messages stay in the stream.
+#[test]
+fn who_does_not_read_takes_no_memory() {
+    let server = start("", "max_pending: 8MB\nwrite_deadline: 1s");
+    let mut witness = witness(&server);
+    for (qos, hello) in
+        [(0, Hello::clean("zero")), (1, Hello::clean("one")), (1, Hello::v5("five", &[]))]
+    {
+        let mut deaf = Device::connect(&server, &hello);
+        deaf.subscribe(&[("much/#", qos)]);
+        let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+        let body = "x".repeat(64 * 1024);
+        for _ in 0..400 {
+            publisher.publish("much/of/it", qos, false, &body);
+        }
+        // Nor does one that asks again and again without listening.
+        deaf.send([0xc0, 0].repeat(2000));
+        check(&server, &mut witness);
+    }
+    let resident = server.resident_bytes();
+    assert!(resident < 250 * 1024 * 1024, "{} MiB", resident >> 20);
+}

@@ -1,0 +1,232 @@
+//! Devices on two servers of which one is a leafnode of the other.
+//!
+//! Sessions and what is retained are in one domain: that of `js_domain`, else that of the server itself.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use support::Server;
+use support::mqtt_wire::{Device, Hello};
+use support::wait_until;
+
+const HUB: &str = "jetstream { domain: hub, store_dir: store }";
+
+/// A server that takes leafnodes, and where.
+fn hub(mqtt: &str, others: &str) -> (Server, SocketAddr) {
+    let server = Server::start(&format!(
+        "server_name: hub\nhttp: \"127.0.0.1:-1\"\nmqtt {{ listen: \"127.0.0.1:-1\"\n{mqtt} }}\n\
+         leafnodes {{ listen: \"127.0.0.1:-1\" }}\n{others}"
+    ));
+    let line = server.wait_for_log("Listening for leafnode connections on ");
+    let address = line.rsplit(' ').next().and_then(|at| at.parse().ok()).expect("an address");
+    (server, address)
+}
+
+/// A leafnode of it, connected. `login` stands in its URL.
+fn edge(hub: &(Server, SocketAddr), login: &str, mqtt: &str, others: &str) -> Server {
+    let config = edge_config(hub.1, login, mqtt, others);
+    let server = Server::start(&config);
+    wait_for_hub(&server);
+    server
+}
+
+fn edge_config(hub: SocketAddr, login: &str, mqtt: &str, others: &str) -> String {
+    format!(
+        "server_name: edge\nhttp: \"127.0.0.1:-1\"\nmqtt {{ listen: \"127.0.0.1:-1\"\n{mqtt} }}\n\
+         leafnodes {{ reconnect: \"50ms\", remotes: [{{ url: \"nats://{login}{hub}\" }}] }}\n{others}"
+    )
+}
+
+/// Waits until the leafnode knows how to reach JetStream there.
+fn wait_for_hub(edge: &Server) {
+    edge.wait_for_monitor("/leafz?subs=1", |leafz| {
+        let interest = leafz["leafs"][0]["subscriptions_list"].to_string();
+        interest.contains("$JS.hub.API.STREAM.") || interest.contains("$JS.API.")
+    });
+}
+
+/// What a new client finds retained, as topic and payload.
+fn retained(server: &Server) -> Vec<(String, String)> {
+    // One id on both servers would look like two devices that throw each other out.
+    static READERS: AtomicUsize = AtomicUsize::new(0);
+    let id = format!("reader-{}", READERS.fetch_add(1, Ordering::Relaxed));
+    let messages = Device::connect(server, &Hello::clean(&id)).retained("#");
+    messages.into_iter().map(|message| (message.topic, message.payload)).collect()
+}
+
+/// The last state counts, whichever server it was changed on.
+#[test]
+fn what_is_retained_is_the_same_on_both_servers() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "js_domain: hub", "");
+    let both = [&hub.0, &edge];
+    let is = |what: &[(&str, &str)]| {
+        for server in both {
+            let wanted = || retained(server).iter().map(|(t, p)| (&**t, &**p)).eq(what.to_vec());
+            wait_until("the last state", || wanted().then_some(()));
+        }
+    };
+    let mut here = Device::connect(&hub.0, &Hello::clean("here"));
+    let mut there = Device::connect(&edge, &Hello::clean("there"));
+    here.publish("state", 1, true, "on");
+    is(&[("state", "on")]);
+    there.publish("state", 1, true, "off");
+    is(&[("state", "off")]);
+    here.publish("state", 1, true, "");
+    is(&[]);
+    there.publish("state", 1, true, "last");
+    is(&[("state", "last")]);
+}
+
+/// Two devices with one id must not throw each other out for ever.
+#[test]
+fn of_two_clients_with_one_id_the_newer_one_wins_wherever_it_is() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "js_domain: hub", "");
+    let mut first = Device::connect(&hub.0, &Hello::new("twice"));
+    assert_eq!(first.subscribe(&[("a", 1)]), [1]);
+    let mut second = Device::connect(&edge, &Hello::new("twice"));
+    assert!(second.present, "the session has moved");
+    first.expect_end();
+    let text = "Closing because a remote connection has started with the same client ID";
+    hub.0.wait_for_log(text);
+    // The loser tries again at once. It is held for a moment, and sent away.
+    let mut again = Device::open(&hub.0);
+    again.send(Hello::new("twice").packet());
+    again.expect_end();
+    let mut publisher = Device::connect(&hub.0, &Hello::clean("publisher"));
+    publisher.publish("a", 1, false, "x");
+    assert_eq!(second.receive().brief(), ("a", "x", 1));
+    let lines = hub.0.log_lines();
+    assert_eq!(lines.iter().filter(|line| line.contains(text)).count(), 1);
+}
+
+/// What it retains comes once, and its devices can log in after a restart.
+#[test]
+fn a_leafnode_with_its_own_streams_has_its_own_sessions() {
+    let hub = hub("", HUB);
+    let store = tempfile::tempdir().expect("a directory");
+    let own = format!("jetstream {{ domain: edge, store_dir: {:?} }}", store.path());
+    let first = edge(&hub, "", "", &own);
+    let mut device = Device::connect(&first, &Hello::new("device"));
+    device.subscribe(&[("a", 1), ("kept", 0)]);
+    device.send(device.publish_packet("kept", 1, 0, &[], b"at the edge"));
+    assert_eq!(device.receive().payload, "at the edge");
+    device.leave();
+    // The same id is somebody else at the hub, where nothing is retained.
+    let mut other = Device::connect(&hub.0, &Hello::new("device"));
+    assert!(!other.present);
+    assert_eq!(other.retained("#"), []);
+    // Both are connected at the same time.
+    let back = Device::connect(&first, &Hello::new("device"));
+    assert!(back.present);
+    other.expect_nothing();
+    back.leave();
+    drop(first);
+    let second = edge(&hub, "", "", &own);
+    let mut device = Device::connect(&second, &Hello::new("device"));
+    assert!(device.present);
+    let kept = device.retained("#");
+    assert_eq!(kept.len(), 1, "{kept:?}");
+    assert_eq!(kept[0].brief(), ("kept", "at the edge", 0));
+}
+
+/// A leafnode without JetStream: messages with QoS 1 go both ways through the hub's.
+#[test]
+fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
+    for (domain, mqtt, others) in [
+        ("hub", "js_domain: hub", ""),
+        ("hub", "", "default_js_domain: { \"$G\": hub }"),
+        // With streams of its own, which are not asked.
+        ("hub", "js_domain: hub", "jetstream { domain: other, store_dir: store }"),
+        // A hub whose JetStream has no domain.
+        ("", "", "default_js_domain: { \"$G\": \"\" }"),
+    ] {
+        let domain = if domain.is_empty() { "" } else { "domain: hub, " };
+        let hub = hub("", &format!("jetstream {{ {domain}store_dir: store }}"));
+        let edge = edge(&hub, "", mqtt, others);
+        let servers = [&hub.0, &edge];
+        for (at, to) in servers.into_iter().enumerate() {
+            let mut device = Device::connect(to, &Hello::clean(&format!("to-{at}")));
+            assert_eq!(device.subscribe(&[("foo", 1)]), [1]);
+            for (n, from) in servers.into_iter().enumerate() {
+                let mut publisher = Device::connect(from, &Hello::clean(&format!("from-{n}")));
+                publisher.publish("foo", 1, false, &format!("from {n}"));
+                assert_eq!(device.receive().brief(), ("foo", &*format!("from {n}"), 1));
+                publisher.leave();
+            }
+            device.expect_nothing();
+        }
+    }
+}
+
+/// `foo/#` means `foo`, too, for applications on the other server as well.
+#[test]
+fn a_filter_reaches_the_level_above_on_other_servers_too() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "js_domain: hub", "");
+    let mut device = Device::connect(&edge, &Hello::clean("device"));
+    device.subscribe(&[("foo/#", 0)]);
+    hub.0.wait_for_monitor("/leafz?subs=1", |leafz| {
+        let interest = leafz["leafs"][0]["subscriptions_list"].to_string();
+        interest.contains("\"foo\"") && interest.contains("\"foo.>\"")
+    });
+    let mut nats = hub.0.client("");
+    for (subject, topic) in [("foo.bar", "foo/bar"), ("foo./", "foo/"), ("foo", "foo")] {
+        nats.send(format!("PUB {subject} 1\r\nx\r\n"));
+        assert_eq!(device.message().brief(), (topic, "x", 0));
+    }
+    device.expect_nothing();
+}
+
+/// Instead of a domain, mappings of the account may lead to the streams of the hub.
+#[test]
+fn mappings_may_lead_to_the_streams_of_the_hub() {
+    let hub_accounts = "accounts { A { jetstream: true, users: [{ user: h, password: x }] } }";
+    let hub = hub("", &format!("{HUB}\n{hub_accounts}"));
+    let accounts = |sessions: &str| {
+        format!(
+            "jetstream {{ domain: edge, store_dir: store }}\n\
+             accounts {{ A {{ users: [{{ user: h, password: x }}], mappings: {{\n\
+                 \"$JS.API.>\": \"$JS.hub.API.>\"\n{sessions} }} }}\n\
+                 B {{ jetstream: true, users: [{{ user: b, password: x }}] }} }}"
+        )
+    };
+    let remote = "account: A";
+    let config = |sessions: &str| {
+        let config = edge_config(hub.1, "h:x@", "js_api_timeout: \"500ms\"", &accounts(sessions));
+        config.replace("\" }] }", &format!("\", {remote} }}] }}"))
+    };
+    let edge = Server::start(&config(""));
+    wait_for_hub(&edge);
+    let mut publisher = Device::connect(&hub.0, &Hello::clean("publisher").user("h", "x"));
+    publisher.publish("foo", 0, true, "of the hub");
+    // Sessions of the edge have a subject that the hub's stream does not have.
+    let mut refused = Device::open(&edge);
+    refused.send(Hello::clean("reader").user("h", "x").packet());
+    refused.expect_end();
+    edge.reload(&config("\"$MQTT.sess.edge.>\": \"$MQTT.sess.hub.>\"")).expect("reloads");
+    let mut reader = Device::connect(&edge, &Hello::clean("reader").user("h", "x"));
+    assert_eq!(reader.retained("foo")[0].payload, "of the hub");
+}
+
+/// Topics grow when they become subjects; what is too long for a link does not harm the link.
+#[test]
+fn a_topic_too_long_for_the_link_does_not_break_it() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "", "jetstream { domain: edge, store_dir: store }");
+    let mut reader = hub.0.client("");
+    reader.send("SUB > 1\r\n");
+    reader.sync();
+    edge.wait_for_monitor("/leafz?subs=1", |leafz| {
+        leafz["leafs"][0]["subscriptions_list"].to_string().contains("\">\"")
+    });
+    let mut device = Device::connect(&edge, &Hello::clean("device"));
+    device.publish(&"a.".repeat(30_000), 0, false, "long");
+    device.publish("short", 0, false, "x");
+    let next = || {
+        let (line, _) = reader.message();
+        (line.starts_with("MSG short ")).then_some(())
+    };
+    support::wait_until("the message behind it", next);
+    edge.wait_for_monitor("/leafz", |leafz| leafz["leafnodes"] == 1);
+}

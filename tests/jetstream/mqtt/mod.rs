@@ -1,0 +1,36 @@
+//! Clients of MQTT, seen from the sockets.
+//!
+//! What users of the reference met, and the test that shows what happens here:
+//!
+//! | Report | Test |
+//! |---|---|
+//! | nats-server#3116, #6191, #3193: thousands of devices connect at once | `sessions::a_thousand_devices_connect_at_once`, `version5::sessions_last_as_long_as_the_client_asks`, `streams::new_consumers_follow_the_options` |
+//! | #2179: new subscribers get the old retained message on another server | `leafnodes::what_is_retained_is_the_same_on_both_servers`, `retained::retained_messages_survive_a_restart` |
+//! | #3450: one client id on two servers | `leafnodes::of_two_clients_with_one_id_the_newer_one_wins_wherever_it_is` |
+//! | #3570, #3027: a leafnode with JetStream of its own | `leafnodes::a_leafnode_with_its_own_streams_has_its_own_sessions` |
+
+mod accounts;
+mod bad_clients;
+mod connecting;
+mod leafnodes;
+mod messages;
+mod monitoring;
+mod retained;
+mod sessions;
+mod streams;
+mod transports;
+mod version5;
+
+use support::Server;
+
+/// A server with an MQTT port; `members` are those of its block, `others` more configuration.
+fn start(members: &str, others: &str) -> Server {
+    Server::start(&config(members, others))
+}
+
+fn config(members: &str, others: &str) -> String {
+    format!(
+        "server_name: mqtt-test\njetstream {{ store_dir: store, max_file_store: 1GB }}\n\
+         mqtt {{ listen: \"127.0.0.1:-1\"\n{members} }}\n{others}"
+    )
+}

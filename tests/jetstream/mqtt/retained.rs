@@ -1,0 +1,95 @@
+//! Retained messages and wills.
+
+use super::{config, start};
+use support::Server;
+use support::mqtt_wire::{Device, Hello};
+
+#[test]
+fn the_last_retained_message_comes_with_every_subscribe() {
+    let server = start("", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    let mut live = Device::connect(&server, &Hello::clean("live"));
+    live.subscribe(&[("a/#", 0)]);
+    for (topic, qos, payload) in
+        [("a/1", 0, "old"), ("a/1", 1, "new"), ("a/2", 2, "two"), ("b", 0, "b")]
+    {
+        publisher.publish(topic, qos, true, payload);
+    }
+    assert!(
+        (0..3).all(|_| !live.message().retain),
+        "for those who are there it is a usual message"
+    );
+    let mut late = Device::connect(&server, &Hello::clean("late"));
+    for _ in 0..2 {
+        assert_eq!(late.subscribe(&[("a/#", 1), ("b", 0)]), [1, 0]);
+        let mut got: Vec<_> = (0..3).map(|_| late.receive()).collect();
+        got.sort_by(|a, b| a.topic.cmp(&b.topic));
+        assert!(got.iter().all(|message| message.retain && !message.dup));
+        let brief: Vec<_> = got.iter().map(|message| message.brief()).collect();
+        assert_eq!(brief, [("a/1", "new", 1), ("a/2", "two", 1), ("b", "b", 0)]);
+    }
+    late.expect_nothing();
+}
+
+#[test]
+fn an_empty_payload_removes_what_is_retained() {
+    let server = start("", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    let mut live = Device::connect(&server, &Hello::clean("live"));
+    live.subscribe(&[("t", 0)]);
+    publisher.publish("t", 1, true, "x");
+    publisher.publish("t", 1, true, "");
+    assert_eq!((live.message().payload, live.message().payload), ("x".to_owned(), String::new()));
+    let mut late = Device::connect(&server, &Hello::clean("late"));
+    assert_eq!([late.retained("t"), late.retained("#")], [[], []]);
+}
+
+#[test]
+fn thousands_of_retained_messages_come_while_the_client_is_served() {
+    let server = start("", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    let payload = vec![b'x'; 1000];
+    for n in 0..3000 {
+        publisher.send(publisher.publish_packet(&format!("t/{n}"), 1, 0, &[], &payload));
+    }
+    publisher.expect_nothing();
+    let mut late = Device::connect(&server, &Hello::clean("late"));
+    late.subscribe(&[("t/#", 0)]);
+    let mut topics: Vec<String> = (0..3000).map(|_| late.message().topic).collect();
+    topics.sort();
+    topics.dedup();
+    assert_eq!(topics.len(), 3000);
+    late.expect_nothing();
+}
+
+#[test]
+fn retained_messages_survive_a_restart() {
+    let config = config("", "");
+    let store = tempfile::tempdir().unwrap();
+    let config = config.replace("store_dir: store", &format!("store_dir: {:?}", store.path()));
+    let server = Server::start(&config);
+    Device::connect(&server, &Hello::clean("a")).publish("t", 1, true, "kept");
+    drop(server);
+    let server = Server::start(&config);
+    let mut device = Device::connect(&server, &Hello::clean("b"));
+    device.subscribe(&[("#", 0)]);
+    assert_eq!(device.message().brief(), ("t", "kept", 0));
+}
+
+#[test]
+fn a_will_is_sent_unless_the_client_takes_its_leave() {
+    let server = start("", "");
+    let mut watcher = Device::connect(&server, &Hello::clean("watcher"));
+    watcher.subscribe(&[("will/#", 2)]);
+    for qos in 0..3 {
+        let id = format!("device-{qos}");
+        let hello = Hello::clean(&id).will(&format!("will/{qos}"), &id, qos, qos == 1);
+        Device::connect(&server, &hello).leave();
+        drop(Device::connect(&server, &hello));
+        assert_eq!(watcher.receive().brief(), (&*format!("will/{qos}"), &*id, qos));
+    }
+    watcher.expect_nothing();
+    let mut late = Device::connect(&server, &Hello::clean("late"));
+    late.subscribe(&[("will/#", 0)]);
+    assert_eq!(late.message().brief(), ("will/1", "device-1", 0));
+}

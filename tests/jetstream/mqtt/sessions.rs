@@ -1,0 +1,151 @@
+//! Sessions that outlast their connections.
+
+use super::{config, start};
+use support::Server;
+use support::mqtt_wire::{Device, Hello, packet, port_of, text};
+
+#[test]
+fn what_was_published_meanwhile_waits_for_the_client() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("a/#", 1), ("b", 0)]);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    publisher.publish("a/1", 1, false, "unacknowledged");
+    let first = device.message();
+    device.leave();
+    for n in 0..5 {
+        publisher.publish("a/2", 1, false, &n.to_string());
+        publisher.publish("b", 1, false, "lost");
+    }
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    assert!(device.present);
+    let again = device.receive();
+    assert_eq!((again.payload.as_str(), again.id, again.dup), ("unacknowledged", first.id, true));
+    for n in 0..5 {
+        assert_eq!(device.receive().payload, n.to_string());
+    }
+    publisher.publish("b", 0, false, "b");
+    assert_eq!(device.message().brief(), ("b", "b", 0));
+    device.expect_nothing();
+    device.leave();
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    assert!(!device.present);
+    publisher.publish("a/1", 1, false, "x");
+    device.expect_nothing();
+}
+
+#[test]
+fn sessions_survive_restarts_and_kills() {
+    let store = tempfile::tempdir().unwrap();
+    let place = format!("store_dir: {:?}", store.path());
+    let config = config("", "").replace("store_dir: store", &place);
+    let mut server = Server::start(&config);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("t", 2)]);
+    device.leave();
+    Device::connect(&server, &Hello::clean("publisher")).publish("t", 1, false, "first");
+    server.signal("TERM");
+    server.wait_for_exit();
+    let server = Server::start(&config);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    publisher.publish("t", 2, false, "second");
+    // Killed.
+    drop(server);
+    let server = Server::start(&config);
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    assert!(device.present);
+    assert_eq!(device.receive().brief(), ("t", "first", 1));
+    assert_eq!(device.receive().brief(), ("t", "second", 2));
+    device.expect_nothing();
+}
+
+#[test]
+fn unsubscribing_ends_a_filter_and_its_consumers() {
+    let server = start("", "http: \"127.0.0.1:-1\"");
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("a/#", 1), ("b", 1)]);
+    let consumers = |count: u64| {
+        server.wait_for_monitor("/jsz", |jsz| jsz["consumers"] == count);
+    };
+    consumers(3);
+    device.unsubscribe(&["a/#", "never"]);
+    consumers(1);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    for topic in ["a", "a/1", "b"] {
+        publisher.publish(topic, 1, false, topic);
+    }
+    assert_eq!(device.receive().brief(), ("b", "b", 1));
+    device.expect_nothing();
+    assert_eq!(device.subscribe(&[("b", 0)]), [0]);
+    consumers(0);
+    publisher.publish("b", 1, false, "0");
+    assert_eq!(device.message().brief(), ("b", "0", 0));
+}
+
+#[test]
+fn the_same_filter_twice_is_one_subscription_with_the_last_qos() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    assert_eq!(device.subscribe(&[("t", 1), ("t", 0)]), [1, 0]);
+    assert_eq!(device.subscribe(&[("t", 1)]), [1]);
+    assert_eq!(device.subscribe(&[("t", 2)]), [2]);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    publisher.publish("t", 2, false, "x");
+    assert_eq!(device.receive().brief(), ("t", "x", 2));
+    device.expect_nothing();
+}
+
+#[test]
+fn subscriptions_beyond_the_packet_ids_are_refused() {
+    let server = start("max_ack_pending: 20000", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    assert_eq!(device.subscribe(&[("foo", 1)]), [1]);
+    assert_eq!(device.subscribe(&[("bar/#", 1)]), [1]);
+    assert_eq!(device.subscribe(&[("baz", 1), ("qux", 0)]), [0x80, 0]);
+    device.unsubscribe(&["bar/#"]);
+    assert_eq!(device.subscribe(&[("baz", 1)]), [1]);
+}
+
+#[test]
+fn invalid_filters_are_refused_one_by_one() {
+    let server = start("downgrade_qos2_subscribe: true", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    let codes = device.subscribe(&[("a b", 0), ("foo/#/bar", 0), ("ok", 2), ("$MQTT/sub/x", 1)]);
+    assert_eq!(codes, [0x80, 0x80, 1, 0x80]);
+    let codes =
+        device.subscribe(&[("a\tb", 0), ("a\nb", 0), ("a\rb", 0), ("a\u{c}b", 0), ("A", 0)]);
+    assert_eq!(codes, [0x80, 0x80, 0x80, 0x80, 0]);
+    // Letters are what they are.
+    device.publish("a", 0, false, "small");
+    device.send(device.publish_packet("A", 0, 0, &[], b"large"));
+    assert_eq!(device.message().brief(), ("A", "large", 0));
+}
+
+/// Each needs its record, two requests for a consumer and a place in the queue of JetStream.
+#[test]
+fn a_thousand_devices_connect_at_once() {
+    let server = start("", "");
+    let at = port_of(&server);
+    let name = |n: usize| format!("device-{n}");
+    let mut devices: Vec<Device> = (0..1000).map(|_| Device::at(at)).collect();
+    let subscribe = |n: usize| [&[0, 1][..], &text(format!("to/{n}")), &[1]].concat();
+    for (n, device) in devices.iter_mut().enumerate() {
+        device.send([Hello::new(&name(n)).packet(), packet(0x82, &subscribe(n))].concat());
+    }
+    for device in &mut devices {
+        assert_eq!(device.expect(0x20), [0, 0]);
+        assert_eq!(device.expect(0x90), [0, 1, 1]);
+    }
+    // They come back together, too.
+    drop(devices);
+    let mut devices: Vec<Device> = (0..1000).map(|_| Device::at(at)).collect();
+    for (n, device) in devices.iter_mut().enumerate() {
+        device.send(Hello::new(&name(n)).packet());
+    }
+    devices.iter_mut().for_each(|device| assert_eq!(device.expect(0x20), [1, 0]));
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    for n in [0, 500, 999] {
+        publisher.publish(&format!("to/{n}"), 1, false, "x");
+        assert_eq!(devices[n].receive().payload, "x");
+    }
+}

@@ -1,0 +1,315 @@
+//! The streams that MQTT keeps its records in, and other streams beside them.
+
+use super::{config, start};
+use serde_json::{Value, json};
+use std::fs;
+use std::path::Path;
+use support::mqtt_wire::{Device, Hello, packet, text};
+use support::{Server, Wire, wait_until};
+
+/// Asks the API of JetStream, or publishes to a stream.
+fn ask(nats: &mut Wire, subject: &str, body: &Value) -> Value {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    nats.send(format!("SUB answer 9\r\nPUB {subject} answer {}\r\n{body}\r\n", body.len()));
+    let (_, response) = nats.message();
+    nats.send("UNSUB 9\r\n");
+    serde_json::from_slice(&response).expect("JSON")
+}
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
+        let entry = entry.expect("an entry");
+        let to = to.join(entry.file_name());
+        if entry.file_type().expect("a type").is_dir() {
+            copy(&entry.path(), &to);
+        } else {
+            fs::copy(entry.path(), to).expect("copies");
+        }
+    }
+}
+
+#[test]
+fn a_store_of_the_reference_goes_on_here() {
+    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/jetstream/mqtt/data/store");
+    let store = tempfile::tempdir().expect("a directory");
+    copy(&recorded, store.path());
+    let own = |place: &Path| {
+        config("", "")
+            .replace("store_dir: store", &format!("store_dir: {place:?}"))
+            .replace("mqtt-test", "one")
+    };
+    let server = Server::start(&own(store.path()));
+    let mut device = Device::connect(&server, &Hello::new("dev"));
+    assert!(device.present);
+    let mut messages = [device.receive(), device.receive()];
+    messages.sort_by_key(|message| message.qos);
+    assert_eq!(messages[0].brief(), ("a/1", "go-2", 1));
+    assert_eq!(messages[1].brief(), ("b", "go-3", 2));
+    assert_eq!(device.subscribe(&[("r/#", 1)]), [1]);
+    assert_eq!(device.receive().brief(), ("r/1", "kept", 1));
+    device.expect_nothing();
+    // What this server makes itself is described by the same bytes.
+    let fresh = tempfile::tempdir().expect("a directory");
+    let server = Server::start(&own(fresh.path()));
+    let mut device = Device::connect(&server, &Hello::new("dev"));
+    device.subscribe(&[("a/#", 1), ("b", 2)]);
+    let streams = |root: &Path| root.join("jetstream/$G/streams");
+    let description = |root: &Path, of: &str| {
+        let text = fs::read_to_string(streams(root).join(of).join("meta.inf")).expect("a file");
+        let (_, rest) = text.split_once("\",").expect("the time of creation first");
+        // The reference writes some characters by number.
+        rest.replace("\\u003e", ">")
+    };
+    for name in ["$MQTT_msgs", "$MQTT_rmsgs", "$MQTT_sess", "$MQTT_qos2in", "$MQTT_out"] {
+        assert_eq!(description(fresh.path(), name), description(&recorded, name));
+    }
+    let releases = "$MQTT_out/obs/$MQTT_PUBREL_rcEUdCrp";
+    assert_eq!(description(fresh.path(), releases), description(&recorded, releases));
+    // Names of the others have a random part.
+    let consumers = |root: &Path| {
+        let names = fs::read_dir(streams(root).join("$MQTT_msgs/obs")).expect("a directory");
+        let mut all: Vec<Value> = names
+            .map(|entry| {
+                let name = entry.expect("an entry").file_name().into_string().expect("text");
+                assert!(name.starts_with("rcEUdCrp_") && name.len() == 31, "{name}");
+                let text = description(root, &format!("$MQTT_msgs/obs/{name}"));
+                let mut value: Value = serde_json::from_str(&format!("{{{text}")).expect("JSON");
+                for member in ["Name", "name", "durable_name"] {
+                    assert_eq!(value[member].take(), name);
+                }
+                let deliver = value["deliver_subject"].take();
+                let deliver = deliver.as_str().expect("text");
+                assert!(deliver.starts_with("$MQTT.sub.") && deliver.len() == 32, "{deliver}");
+                value
+            })
+            .collect();
+        all.sort_by_key(|value| value["filter_subject"].to_string());
+        all
+    };
+    assert_eq!(consumers(fresh.path()), consumers(&recorded));
+}
+
+#[test]
+fn streams_of_applications_stand_beside() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    device.subscribe(&[("foo/bar", 1), ("mqtt/again", 0)]);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    let mut nats = server.client("");
+    let stream = json!({"name": "test", "subjects": ["foo.>"], "retention": "interest",
+        "republish": {"src": "foo.again", "dest": "mqtt.again"}});
+    assert!(ask(&mut nats, "$JS.API.STREAM.CREATE.test", &stream)["error"].is_null());
+    let consumer = json!({"stream_name": "test", "config":
+        {"durable_name": "dur", "ack_policy": "explicit", "deliver_subject": "deliveries"}});
+    assert!(ask(&mut nats, "$JS.API.CONSUMER.CREATE.test.dur", &consumer)["error"].is_null());
+    let mut consumer = server.client("");
+    consumer.send("SUB deliveries 1\r\n");
+    consumer.sync();
+    assert_eq!(ask(&mut nats, "foo.bar", &json!("nats"))["seq"], 1);
+    publisher.publish("foo/bar", 0, false, "\"qos0\"");
+    publisher.publish("foo/bar", 1, false, "\"qos1\"");
+    for (payload, qos) in [("\"nats\"", 0), ("\"qos0\"", 0), ("\"qos1\"", 1)] {
+        assert_eq!(device.receive().brief(), ("foo/bar", payload, qos));
+        assert!(consumer.message().1.ends_with(payload.as_bytes()));
+    }
+    assert_eq!(ask(&mut nats, "foo.again", &json!(1))["seq"], 4);
+    assert_eq!(device.message().brief(), ("mqtt/again", "1", 0));
+    device.expect_nothing();
+}
+
+#[test]
+fn records_that_make_no_sense_harm_nobody() {
+    let server = start("", "");
+    let mut first = Device::connect(&server, &Hello::clean("first"));
+    first.publish("ok", 0, true, "ok");
+    let mut nats = server.client("");
+    for (subject, record) in [
+        ("$MQTT.rmsgs.null", json!(null)),
+        ("$MQTT.rmsgs.number", json!(7)),
+        // A subject that no topic has.
+        (
+            "$MQTT.rmsgs.\u{7f}",
+            json!({"subject": "\u{7f}", "topic": "\u{7f}", "flags": 1, "msg": ""}),
+        ),
+    ] {
+        let body = record.to_string();
+        nats.send(format!("PUB {subject} {}\r\n{body}\r\n", body.len()));
+    }
+    let hash = nats_server::connections::mqtt::names::IdHash::of("poison");
+    let record = json!({"id": "poison", "cons": {"sub1": null}});
+    assert_eq!(ask(&mut nats, &format!("$MQTT.sess.{hash}"), &record)["seq"], 2);
+    let first_hash = nats_server::connections::mqtt::names::IdHash::of("first");
+    for notice in ["{}", "null", "[]", "x"] {
+        let subject = format!("$MQTT.JSA.other.SP.{first_hash}.x");
+        nats.send(format!("PUB {subject} {}\r\n{notice}\r\n", notice.len()));
+    }
+    nats.sync();
+    let mut poisoned = Device::connect(&server, &Hello::new("poison"));
+    assert_eq!(poisoned.subscribe(&[("a", 1)]), [1]);
+    poisoned.leave();
+    Device::connect(&server, &Hello::clean("poison")).leave();
+    let retained = first.retained("#");
+    assert_eq!(
+        retained.iter().map(support::mqtt_wire::Message::brief).collect::<Vec<_>>(),
+        [("ok", "ok", 0)]
+    );
+}
+
+#[test]
+fn retained_messages_may_come_from_elsewhere_and_go() {
+    let server = start("", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    publisher.publish("foo/bar", 0, true, "ours");
+    let kept = || {
+        let messages = Device::connect(&server, &Hello::clean("reader")).retained("foo/#");
+        messages.into_iter().map(|message| message.payload).collect::<Vec<_>>()
+    };
+    assert_eq!(kept(), ["ours"]);
+    // Another server of the cluster stores a newer one.
+    let mut nats = server.client("\"headers\":true");
+    let header =
+        "NATS/1.0\r\nNmqtt-ROrigin: OTHER\r\nNmqtt-RTopic: foo/bar\r\nNmqtt-RFlags: 1\r\n\r\n";
+    let size = header.len();
+    nats.send(format!("HPUB $MQTT.rmsgs.foo.bar {size} {}\r\n{header}theirs\r\n", size + 6));
+    nats.sync();
+    wait_until("the newer one", || (kept() == ["theirs"]).then_some(()));
+    // Somebody removes it from the stream.
+    let deleted = ask(&mut nats, "$JS.API.STREAM.MSG.DELETE.$MQTT_rmsgs", &json!({"seq": 2}));
+    assert_eq!(deleted["success"], true, "{deleted}");
+    assert!(kept().is_empty());
+}
+
+#[test]
+fn a_retained_message_is_not_acknowledged_if_its_stream_is_overloaded() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    device.publish("a", 1, true, "first");
+    // The test answers in the place of the stream.
+    let mut nats = server.client("");
+    assert_eq!(ask(&mut nats, "$JS.API.STREAM.DELETE.$MQTT_rmsgs", &Value::Null)["success"], true);
+    nats.send("SUB $MQTT.rmsgs.> 1\r\n");
+    nats.sync();
+    device.send(packet(0x33, &[text("a"), vec![0, 9], b"second".to_vec()].concat()));
+    let (line, _) = nats.message();
+    let reply = line.split(' ').nth(3).expect("a reply subject");
+    let refusal = r#"{"error":{"code":429,"err_code":10167,"description":"too many requests"}}"#;
+    nats.send(format!("PUB {reply} {}\r\n{refusal}\r\n", refusal.len()));
+    device.expect_end();
+}
+
+#[test]
+fn new_consumers_follow_the_options() {
+    let block = |members: &str| format!("{members}\nack_wait: 5s\nmax_ack_pending: 7");
+    let server = start(&block("consumer_inactive_threshold: 0.2s"), "");
+    let mut nats = server.client("");
+    let mut consumers = || {
+        let list = ask(&mut nats, "$JS.API.CONSUMER.LIST.$MQTT_msgs", &Value::Null);
+        list["consumers"].as_array().cloned().unwrap_or_default()
+    };
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.subscribe(&[("a", 1)]);
+    let config = consumers()[0]["config"].clone();
+    assert_eq!(config["inactive_threshold"], 200_000_000, "{config}");
+    assert_eq!(
+        (&config["ack_wait"], &config["max_ack_pending"]),
+        (&json!(5_000_000_000_i64), &json!(7))
+    );
+    assert!(config["mem_storage"].is_null(), "{config}");
+    device.leave();
+    wait_until("the consumer ends", || consumers().is_empty().then_some(()));
+    let members = block("consumer_inactive_threshold: 22s\nconsumer_memory_storage: true");
+    server.reload(&super::config(&members, "")).expect("reloads");
+    let mut device = Device::connect(&server, &Hello::clean("other"));
+    device.subscribe(&[("b", 1)]);
+    let config = consumers()[0]["config"].clone();
+    assert_eq!(config["inactive_threshold"], 22_000_000_000_i64, "{config}");
+    assert_eq!(config["mem_storage"], true, "{config}");
+    drop(device);
+    // Tools want every stream to have subjects.
+    for name in ["$MQTT_msgs", "$MQTT_rmsgs"] {
+        let info = ask(&mut nats, &format!("$JS.API.STREAM.INFO.{name}"), &Value::Null);
+        assert_eq!(info["config"]["subjects"].as_array().map(Vec::len), Some(1), "{info}");
+    }
+}
+
+/// What servers before 2.10 have stored: a stream for each session, and one subject for what is retained.
+#[test]
+fn records_of_older_servers_are_taken_over() {
+    let server = start("", "");
+    let mut nats = server.client("");
+    let retained = json!({"name": "$MQTT_rmsgs", "subjects": ["$MQTT.rmsgs"]});
+    assert!(ask(&mut nats, "$JS.API.STREAM.CREATE.$MQTT_rmsgs", &retained)["error"].is_null());
+    for n in 0..100 {
+        let topic = format!("test{n}");
+        let message =
+            json!({"origin": "x", "subject": topic, "topic": topic, "msg": "YmFy", "flags": 1});
+        assert_eq!(ask(&mut nats, "$MQTT.rmsgs", &message)["seq"], n + 1);
+    }
+    let hash = nats_server::connections::mqtt::names::IdHash::of("sub");
+    let record = json!({"id": "sub", "subs": {"foo": 0}});
+    for (suffix, content) in [(hash.to_string(), record), ("ivan".to_owned(), json!("text"))] {
+        let name = format!("$MQTT_sess_{suffix}");
+        let stream = json!({"name": name, "subjects": [name]});
+        let made = ask(&mut nats, &format!("$JS.API.STREAM.CREATE.{name}"), &stream);
+        assert!(made["error"].is_null(), "{made}");
+        assert_eq!(ask(&mut nats, &name, &content)["seq"], 1);
+    }
+    let mut device = Device::connect(&server, &Hello::new("sub"));
+    assert!(device.present);
+    let mut topics: Vec<String> = device.retained("+").into_iter().map(|m| m.topic).collect();
+    topics.sort();
+    topics.dedup();
+    assert_eq!(topics.len(), 100);
+    nats.send("PUB foo 1\r\nx\r\n");
+    assert_eq!((device.message(), device.message()).0.brief(), ("foo", "x", 0));
+}
+
+/// What one account retains can be copied to another one, which retains it then.
+#[test]
+fn retained_messages_can_be_copied_from_another_account() {
+    let accounts = "accounts {
+        A { jetstream: true, users: [{ user: a, password: x }], exports: [
+            { service: \"$JS.API.>\", response_type: stream }, { stream: \"a2b.>\" }] }
+        B { jetstream: true, users: [{ user: b, password: x }], imports: [
+            { service: { account: A, subject: \"$JS.API.>\" }, to: \"A.$JS.API.>\" },
+            { stream: { account: A, subject: \"a2b.>\" } }] } }";
+    let server = start("", accounts);
+    let connect = |user: &str| Device::connect(&server, &Hello::clean(user).user(user, "x"));
+    let (mut a, mut b) = (connect("a"), connect("b"));
+    a.publish("foo/x", 0, true, "of A");
+    let mut nats = server.client("\"user\":\"b\",\"pass\":\"x\"");
+    let info = ask(&mut nats, "$JS.API.STREAM.INFO.$MQTT_rmsgs", &Value::Null);
+    let mut config = info["config"].clone();
+    config["sources"] = json!([{
+        "name": "$MQTT_rmsgs",
+        "external": {"api": "A.$JS.API", "deliver": "a2b"},
+        "subject_transforms": [{"src": "$MQTT.rmsgs.foo.>", "dest": "$MQTT.rmsgs.bar.>"}],
+    }]);
+    let updated = ask(&mut nats, "$JS.API.STREAM.UPDATE.$MQTT_rmsgs", &config);
+    assert!(updated["error"].is_null(), "{updated}");
+    let kept = |user: &str| {
+        let hello = Hello::clean("reader").user(user, "x");
+        // Not `#`, which would also get the requests and deliveries of the source.
+        let messages = Device::connect(&server, &hello).retained("+/x");
+        messages.into_iter().map(|m| (m.topic, m.payload)).collect::<Vec<_>>()
+    };
+    let is = |user: &str, what: &[(&str, &str)]| {
+        let wanted = || kept(user).iter().map(|(t, p)| (&**t, &**p)).eq(what.iter().copied());
+        wait_until(user, || wanted().then_some(()));
+    };
+    is("b", &[("bar/x", "of A")]);
+    b.publish("bar/x", 0, true, "of B");
+    is("b", &[("bar/x", "of B")]);
+    is("a", &[("foo/x", "of A")]);
+    a.publish("foo/x", 0, true, "of A again");
+    is("b", &[("bar/x", "of A again")]);
+    a.publish("foo/x", 0, true, "");
+    is("a", &[]);
+    is("b", &[]);
+    // Nothing is left of it in the stream either.
+    wait_until("the marker is gone", || {
+        let info = ask(&mut nats, "$JS.API.STREAM.INFO.$MQTT_rmsgs", &Value::Null);
+        (info["state"]["messages"] == 0).then_some(())
+    });
+}

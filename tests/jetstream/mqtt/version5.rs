@@ -1,0 +1,322 @@
+//! What MQTT 5 adds.
+
+use super::start;
+use support::mqtt_wire::{Device, Hello, packet, text};
+
+/// Session expiry interval.
+fn expiry(seconds: u32) -> Vec<u8> {
+    [&[0x11][..], &seconds.to_be_bytes()].concat()
+}
+
+fn user_property(name: &str, value: &str) -> Vec<u8> {
+    [vec![0x26], text(name), text(value)].concat()
+}
+
+#[test]
+fn sessions_last_as_long_as_the_client_asks() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &expiry(1000)));
+    device.subscribe(&[("t", 1)]);
+    device.leave();
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    publisher.publish("t", 1, false, "kept");
+    let mut device = Device::connect(&server, &Hello::v5("device", &expiry(0)));
+    assert!(device.present);
+    assert_eq!(device.receive().brief(), ("t", "kept", 1));
+    device.leave();
+    assert!(!Device::connect(&server, &Hello::v5("device", &[])).present);
+    let nameless = Device::connect(&server, &Hello::v5("", &[]));
+    assert!(nameless.properties.contains(&0x12), "the assigned client id");
+}
+
+#[test]
+fn refusals_and_ends_have_reasons() {
+    let server = start("authorization { user: a, password: b }", "");
+    let mut stranger = Device::open(&server);
+    assert_eq!(stranger.hello(&Hello::v5("x", &[]).user("a", "c")), 0x87);
+    let authentication = [vec![0x15], text("SCRAM")].concat();
+    assert_eq!(Device::open(&server).hello(&Hello::v5("x", &authentication)), 0x8c);
+    let hello = Hello::v5("x", &[]).user("a", "b");
+    let mut first = Device::connect(&server, &hello);
+    let mut second = Device::connect(&server, &hello);
+    assert_eq!(first.expect(0xe0)[0], 0x8e, "taken over");
+    first.expect_end();
+    second.send(second.publish_packet("", 0, 0, &[0x23, 0, 5], b""));
+    assert_eq!(second.expect(0xe0)[0], 0x94, "an alias that stands for nothing");
+    second.expect_end();
+    let mut nameless = Device::connect(&server, &Hello::v5("", &[]).user("a", "b"));
+    let names = |device: &Device| device.properties.windows(3).any(|w| w == [0x12, 0, 22]);
+    assert!(names(&nameless), "{:?}", nameless.properties);
+    nameless.send([0xf0, 0]);
+    assert_eq!(nameless.expect(0xe0)[0], 0x82, "AUTH without a method");
+}
+
+#[test]
+fn properties_of_messages_reach_devices_and_applications() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    device.subscribe(&[("t/#", 1)]);
+    let mut nats = server.client("\"headers\":true");
+    nats.send("SUB t.> 1\r\nPING\r\n");
+    nats.until_pong();
+    let content_type = [vec![0x03], text("text/plain")].concat();
+    let own = user_property("plant", "north");
+    let response = [vec![0x08], text("answers/1")].concat();
+    let correlation = [vec![0x09], text([0, 1, 255])].concat();
+    let sent = [content_type, own, response, correlation].concat();
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    for qos in [0_u8, 1] {
+        publisher.send(publisher.publish_packet("t/1", qos << 1, 3, &sent, b"x"));
+        if qos == 1 {
+            publisher.expect(0x40);
+        }
+        let message = device.receive();
+        assert_eq!(message.brief(), ("t/1", "x", qos));
+        for property in [&sent[..13], &sent[13..27]] {
+            let found = message.properties.windows(property.len()).any(|part| part == property);
+            assert!(found, "{property:?} in {:?}", message.properties);
+        }
+        assert!(message.properties.windows(9).any(|part| part == b"answers/1"));
+        let (line, message) = nats.message();
+        assert!(line.starts_with("HMSG t.1 1 answers.1 "), "{line}");
+        let message = String::from_utf8_lossy(&message).into_owned();
+        for header in ["Nmqtt-Content-Type:text/plain\r\n", "\r\nplant:north\r\n"] {
+            assert!(message.contains(header), "{message}");
+        }
+    }
+}
+
+#[test]
+fn an_application_answers_a_device_and_the_other_way_round() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    device.subscribe(&[("service", 0)]);
+    let mut nats = server.client("\"headers\":true");
+    nats.send("SUB _INBOX.1.* 1\r\nPUB service _INBOX.1.2 2\r\nhi\r\nPING\r\n");
+    nats.until_pong();
+    let request = device.message();
+    assert!(request.properties.ends_with(b"_INBOX/1/2"), "{request:?}");
+    device.publish("_INBOX/1/2", 0, false, "answer");
+    let (_, response) = nats.message();
+    assert!(response.ends_with(b"answer"));
+}
+
+#[test]
+fn topic_aliases_stand_for_topics() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    device.subscribe(&[("long/topic", 0)]);
+    device.send(device.publish_packet("long/topic", 0, 0, &[0x23, 0, 7], b"1"));
+    device.send(device.publish_packet("", 0, 0, &[0x23, 0, 7], b"2"));
+    assert_eq!(device.message().brief(), ("long/topic", "1", 0));
+    assert_eq!(device.message().brief(), ("long/topic", "2", 0));
+}
+
+#[test]
+fn a_group_shares_the_messages_of_a_filter() {
+    let server = start("", "");
+    let mut members: Vec<Device> = (0..3)
+        .map(|n| {
+            let mut device = Device::connect(&server, &Hello::v5(&format!("member-{n}"), &[]));
+            assert_eq!(device.subscribe(&[("$share/workers/jobs/#", 1)]), [1]);
+            device
+        })
+        .collect();
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    for n in 0..60 {
+        publisher.publish("jobs/1", n % 2, false, &n.to_string());
+    }
+    let mut got = Vec::new();
+    while got.len() < 60 {
+        for member in &mut members {
+            for (first, body) in member.drain() {
+                let message = support::mqtt_wire::Message::of(first, &body, true);
+                member.acknowledge(&message);
+                got.push(message.payload.parse::<u32>().unwrap());
+            }
+        }
+    }
+    got.sort_unstable();
+    assert_eq!(got, (0..60).collect::<Vec<_>>());
+}
+
+/// A group was granted QoS 2, although a message that one member has received may go to another one. And what a
+/// member with a clean session left unanswered reached the others only after `ack_wait`.
+#[test]
+fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
+    let server = start("", "");
+    let mut refusing = Device::connect(&server, &Hello::v5("refusing", &[]));
+    assert_eq!(refusing.subscribe(&[("$share/workers/jobs", 2)]), [1]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    publisher.publish("jobs", 2, false, "refused");
+    let message = refusing.message();
+    assert_eq!(message.brief(), ("jobs", "refused", 1));
+    refusing.send(packet(0x40, &[&message.id.to_be_bytes()[..], &[0x80]].concat()));
+    publisher.publish("jobs", 1, false, "unanswered");
+    assert_eq!(refusing.message().payload, "unanswered");
+    refusing.leave();
+
+    let mut other = Device::connect(&server, &Hello::v5("other", &[]));
+    assert_eq!(other.subscribe(&[("$share/workers/jobs", 1)]), [1]);
+    assert_eq!(other.receive().payload, "unanswered");
+    other.expect_nothing();
+}
+
+#[test]
+fn options_of_subscriptions_are_honoured() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &expiry(100)));
+    let mut other = Device::connect(&server, &Hello::v5("other", &[]));
+    other.publish("t", 1, true, "old");
+    // No Local, Retain As Published, retained messages never.
+    assert_eq!(device.subscribe(&[("t", 0b10_1101)]), [1]);
+    device.publish("t", 0, false, "own");
+    device.publish("t", 1, false, "own");
+    other.publish("t", 1, true, "new");
+    let message = device.receive();
+    assert_eq!((message.brief(), message.retain), (("t", "new", 1), true));
+    // Retained messages only with a new subscription.
+    assert_eq!(device.subscribe(&[("t", 0b01_0001)]), [1]);
+    device.expect_nothing();
+    assert_eq!(device.unsubscribe(&["t", "u"]), [0, 0x11]);
+    let identifier = [&[0, 9, 2, 0x0b, 42][..], &text("t"), &[0b01_0001]].concat();
+    device.send(packet(0x82, &identifier));
+    device.expect(0x90);
+    let message = device.receive();
+    assert!(message.retain && message.properties.starts_with(&[0x0b, 42]), "{message:?}");
+}
+
+#[test]
+fn messages_expire() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &expiry(100)));
+    device.subscribe(&[("t", 1)]);
+    device.leave();
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    let seconds = |seconds: u32| [&[0x02][..], &seconds.to_be_bytes()].concat();
+    publisher.send(publisher.publish_packet("t", 2, 1, &seconds(0), b"expired"));
+    publisher.expect(0x40);
+    publisher.send(publisher.publish_packet("t", 2, 2, &seconds(1000), b"good"));
+    publisher.expect(0x40);
+    let mut device = Device::connect(&server, &Hello::v5("device", &expiry(100)));
+    let message = device.receive();
+    assert_eq!(message.brief(), ("t", "good", 1));
+    assert_eq!(message.properties[0], 0x02);
+    device.expect_nothing();
+}
+
+#[test]
+fn no_more_packets_than_the_client_takes() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[0x21, 0, 2]));
+    device.subscribe(&[("t", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    for n in 0..5 {
+        publisher.publish("t", 1, false, &n.to_string());
+    }
+    let first = [device.message(), device.message()];
+    device.expect_nothing();
+    first.iter().for_each(|message| device.acknowledge(message));
+    for n in 2..5 {
+        assert_eq!(device.receive().payload, n.to_string());
+    }
+}
+
+#[test]
+fn a_will_waits_for_the_client_to_come_back() {
+    let server = start("", "");
+    let mut watcher = Device::connect(&server, &Hello::v5("watcher", &[]));
+    watcher.subscribe(&[("will", 1)]);
+    let delay = |seconds: u32| [&[0x18][..], &seconds.to_be_bytes()].concat();
+    let hello = |seconds| Hello {
+        v5: Some((expiry(1000), delay(seconds))),
+        ..Hello::new("device").will("will", "gone", 1, false)
+    };
+    drop(Device::connect(&server, &hello(1)));
+    let device = Device::connect(&server, &hello(1));
+    assert!(device.present);
+    watcher.expect_nothing();
+    drop(device);
+    assert_eq!(watcher.receive().brief(), ("will", "gone", 1));
+    // Disconnecting with its will.
+    let mut device = Device::connect(&server, &hello(0));
+    device.send([0xe0, 1, 4]);
+    assert_eq!(watcher.receive().brief(), ("will", "gone", 1));
+}
+
+#[test]
+fn a_response_topic_cannot_be_a_reply_subject_of_the_server() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    let response = [vec![0x08], text("$JS/ACK/a/b/1/1/1/1/1@secret")].concat();
+    device.send(device.publish_packet("t", 2, 1, &response, b"m"));
+    assert_eq!(device.expect(0x40)[..3], [0, 1, 0x87], "not authorized");
+}
+
+#[test]
+fn a_low_receive_maximum_keeps_a_backlog_complete_and_in_order() {
+    let server = start("ack_wait: 1h", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[0x21, 0, 2]));
+    device.subscribe(&[("t", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    let payloads: Vec<String> = (0..20).map(|n| format!("{n}{}", "x".repeat(100_000))).collect();
+    payloads.iter().for_each(|payload| publisher.publish("t", 1, false, payload));
+    assert!(payloads.iter().all(|payload| device.receive().payload == *payload));
+}
+
+#[test]
+fn a_resumed_session_is_still_a_member_of_its_groups() {
+    let server = start("", "");
+    let hello = Hello::v5("member", &expiry(1000));
+    let mut member = Device::connect(&server, &hello);
+    member.subscribe(&[("$share/workers/jobs", 1)]);
+    member.leave();
+    let mut member = Device::connect(&server, &hello);
+    member.expect_nothing();
+    Device::connect(&server, &Hello::v5("publisher", &[])).publish("jobs", 1, false, "m");
+    assert_eq!(member.receive().brief(), ("jobs", "m", 1));
+    assert_eq!(member.unsubscribe(&["$share/workers/jobs"]), [0]);
+    member.leave();
+    assert_eq!(Device::connect(&server, &hello).unsubscribe(&["$share/workers/jobs"]), [0x11]);
+}
+
+#[test]
+fn shared_subscriptions_count_against_the_limit_of_consumers() {
+    let server = start("max_ack_pending: 30000", "");
+    let mut member = Device::connect(&server, &Hello::v5("member", &[]));
+    assert_eq!(member.subscribe(&[("$share/a/t", 1), ("$share/b/t", 1)]), [1, 1]);
+    assert_eq!(member.subscribe(&[("$share/a/t", 1), ("$share/c/t", 1)]), [1, 0x97]);
+}
+
+#[test]
+fn a_member_that_may_not_read_a_topic_leaves_it_to_the_others() {
+    let users = "authorization { users: [{ user: all, password: p },
+        { user: some, password: p, permissions: { subscribe: { deny: jobs.secret } } }] }";
+    let server = start("", users);
+    let connect = |id, user| Device::connect(&server, &Hello::v5(id, &[]).user(user, "p"));
+    let mut members = [connect("allowed", "all"), connect("denied", "some")];
+    for member in &mut members {
+        assert_eq!(member.subscribe(&[("$share/workers/jobs/+", 1)]), [1]);
+    }
+    let mut publisher = connect("publisher", "all");
+    for n in 0..20 {
+        publisher.publish("jobs/secret", 1, false, &n.to_string());
+        assert_eq!(members[0].receive().payload, n.to_string());
+    }
+    members[1].expect_nothing();
+}
+
+#[test]
+fn repeated_and_flooding_pubrels_are_all_completed_and_deliver_once() {
+    let server = start("", "");
+    let mut listener = Device::connect(&server, &Hello::v5("listener", &[]));
+    listener.subscribe(&[("t", 0)]);
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    device.send(device.publish_packet("t", 4, 1, &[], b"once"));
+    device.expect(0x50);
+    let ids = [1_u16, 1].into_iter().chain(2..300);
+    device.send(ids.flat_map(|id| packet(0x62, &id.to_be_bytes())).collect::<Vec<u8>>());
+    (0..300).for_each(|_| drop(device.expect(0x70)));
+    assert_eq!(listener.receive().payload, "once");
+    listener.expect_nothing();
+}

@@ -1,0 +1,51 @@
+//! Servers are replaced one by one under load (docs/replacing.md).
+//!
+//! The exchange replaces this server by itself. With `NATS_PEER_BIN` it begins on a cluster of that program, and
+//! goes back to it.
+
+use crate::harness::{Cluster, Layout, Workload, peer_programs};
+
+/// Replaces each server by this one, then by the other program again; `end` stops a server.
+fn exchange_and_go_back(start: fn(&Cluster) -> Workload, end: fn(&mut Cluster, usize)) {
+    let other = peer_programs().into_iter().next();
+    let mut cluster = Cluster::plan(Layout::of(3));
+    cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&other));
+    cluster.start_all();
+    let workload = start(&cluster);
+    for program in [None, other] {
+        for n in 0..3 {
+            workload.wait_until_current(&cluster);
+            end(&mut cluster, n);
+            cluster.nodes[n].program.clone_from(&program);
+            cluster.launch(n);
+        }
+    }
+    workload.wait_until_current(&cluster);
+    workload.check(&cluster);
+}
+
+fn all_retentions(cluster: &Cluster) -> Workload {
+    Workload::with_all_retentions(cluster, 3)
+}
+
+#[test]
+fn servers_are_exchanged_one_by_one_and_back() {
+    exchange_and_go_back(Workload::start, Cluster::stop);
+}
+
+#[test]
+fn servers_are_exchanged_after_kill_9() {
+    exchange_and_go_back(Workload::start, Cluster::kill);
+}
+
+#[test]
+#[ignore = "takes a minute or more, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
+fn interest_streams_and_work_queues_are_exchanged_and_back() {
+    exchange_and_go_back(all_retentions, Cluster::stop);
+}
+
+#[test]
+#[ignore = "takes a minute or more, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
+fn interest_streams_and_work_queues_are_exchanged_after_kill_9() {
+    exchange_and_go_back(all_retentions, Cluster::kill);
+}

@@ -1,0 +1,356 @@
+//! A client whose requests time out and can be repeated, as they must while leaders change.
+
+use super::{TIMEOUT, eventually};
+use serde_json::{Value, json};
+use std::collections::VecDeque;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// How long one attempt waits for its reply.
+const ATTEMPT: Duration = Duration::from_secs(2);
+/// The same for API calls, many of which must not be repeated just because the machine is busy.
+const API_ATTEMPT: Duration = Duration::from_secs(5);
+/// `JetStream system temporarily unavailable`.
+const UNAVAILABLE: u64 = 10008;
+
+/// A message that the server delivered.
+#[derive(Clone, Debug, Default)]
+pub struct Message {
+    pub subject: String,
+    pub reply: String,
+    /// The whole header block; empty if there is none.
+    pub header: String,
+    pub payload: Vec<u8>,
+}
+
+impl Message {
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.payload).into_owned()
+    }
+
+    /// The payload as JSON; `null` if it is none.
+    pub fn json(&self) -> Value {
+        serde_json::from_slice(&self.payload).unwrap_or_default()
+    }
+
+    /// The status of the header block, such as 503 for "no responders".
+    pub fn status(&self) -> Option<u16> {
+        self.header.strip_prefix("NATS/1.0 ")?.get(..3)?.parse().ok()
+    }
+}
+
+/// The `err_code` of an API response; 0 for success.
+pub fn error_code(response: &Value) -> u64 {
+    response["error"]["err_code"].as_u64().unwrap_or(0)
+}
+
+/// A connection to one server.
+pub struct Client {
+    stream: TcpStream,
+    input: Vec<u8>,
+    inbox: String,
+    requests: u64,
+    subscriptions: u64,
+    /// Messages for subscriptions that came while something else was awaited.
+    delivered: VecDeque<Message>,
+    pongs: u64,
+}
+
+impl Client {
+    /// Connects as `user`, whose password is `p`.
+    pub fn connect(address: SocketAddr, user: &str) -> Client {
+        Client::connect_with(address, json!({ "user": user, "pass": "p" }))
+    }
+
+    /// Connects with these fields of CONNECT.
+    pub fn connect_with(address: SocketAddr, options: Value) -> Client {
+        let mut client = Client::open(address, options).expect("connects");
+        client.flush();
+        client
+    }
+
+    /// Sends CONNECT without waiting for the server, which may be paused or about to be killed.
+    pub fn open(address: SocketAddr, mut options: Value) -> std::io::Result<Client> {
+        static CLIENTS: AtomicU64 = AtomicU64::new(0);
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        let inbox = format!("_INBOX.{}.", CLIENTS.fetch_add(1, Ordering::Relaxed));
+        let mut client = Client {
+            stream,
+            input: Vec::new(),
+            inbox,
+            requests: 0,
+            subscriptions: 0,
+            delivered: VecDeque::new(),
+            pongs: 0,
+        };
+        options["verbose"] = false.into();
+        options["headers"] = true.into();
+        options["no_responders"] = true.into();
+        client.write(format!("CONNECT {options}\r\nSUB {}* 0\r\n", client.inbox).as_bytes());
+        Ok(client)
+    }
+
+    /// A server that was killed shows as a request without a reply.
+    fn write(&mut self, bytes: &[u8]) {
+        let _ = self.stream.write_all(bytes);
+    }
+
+    /// Waits until the server has processed everything that was sent.
+    pub fn flush(&mut self) {
+        self.write(b"PING\r\n");
+        let (before, until) = (self.pongs, Instant::now() + TIMEOUT);
+        while self.pongs == before {
+            match self.parse() {
+                Some(message) => self.keep(message),
+                None if self.pongs == before => assert!(self.fill(until), "no PONG"),
+                None => {}
+            }
+        }
+    }
+
+    /// Subscribes; messages come from [`Client::next_message`].
+    pub fn subscribe(&mut self, subject: &str) {
+        self.send_subscription(subject);
+        self.flush();
+    }
+
+    /// The same without waiting for the server.
+    pub fn send_subscription(&mut self, subject: &str) {
+        self.subscriptions += 1;
+        self.write(format!("SUB {subject} {}\r\n", self.subscriptions).as_bytes());
+    }
+
+    /// Publishes without waiting. `reply` may be empty.
+    pub fn send(&mut self, subject: &str, reply: &str, headers: &[(&str, &str)], payload: &[u8]) {
+        let mut bytes = if headers.is_empty() {
+            format!("PUB {subject} {reply} {}\r\n", payload.len())
+        } else {
+            let lines: String = headers.iter().map(|(k, v)| format!("{k}: {v}\r\n")).collect();
+            let block = format!("NATS/1.0\r\n{lines}\r\n");
+            let total = block.len() + payload.len();
+            format!("HPUB {subject} {reply} {} {total}\r\n{block}", block.len())
+        }
+        .into_bytes();
+        bytes.extend_from_slice(payload);
+        bytes.extend_from_slice(b"\r\n");
+        self.write(&bytes);
+    }
+
+    /// The next message of a subscription, if one comes in time.
+    pub fn try_next_message(&mut self, timeout: Duration) -> Option<Message> {
+        let until = Instant::now() + timeout;
+        while self.delivered.is_empty() {
+            let message = self.read(until)?;
+            self.keep(message);
+        }
+        self.delivered.pop_front()
+    }
+
+    /// The next message of a subscription.
+    #[track_caller]
+    pub fn next_message(&mut self) -> Message {
+        self.try_next_message(TIMEOUT).expect("a message")
+    }
+
+    /// One request; the first reply, if one comes in time.
+    pub fn try_request(
+        &mut self,
+        subject: &str,
+        headers: &[(&str, &str)],
+        payload: &[u8],
+        timeout: Duration,
+    ) -> Option<Message> {
+        self.requests += 1;
+        let reply = format!("{}{}", self.inbox, self.requests);
+        self.send(subject, &reply, headers, payload);
+        let until = Instant::now() + timeout;
+        loop {
+            let message = self.read(until)?;
+            if message.subject == reply {
+                return Some(message);
+            }
+            self.keep(message);
+        }
+    }
+
+    /// One request that must be answered.
+    #[track_caller]
+    pub fn request(&mut self, subject: &str, payload: &str) -> Message {
+        let reply = self.try_request(subject, &[], payload.as_bytes(), TIMEOUT);
+        reply.unwrap_or_else(|| panic!("no reply to {subject}"))
+    }
+
+    /// One attempt of an API call (`STREAM.INFO.S`). `null` is an empty body. Silence, "no responders" and
+    /// "temporarily unavailable" are errors; other API errors are responses.
+    pub fn try_api(&mut self, call: &str, body: &Value) -> Result<Value, String> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let reply = self.try_request(&format!("$JS.API.{call}"), &[], body.as_bytes(), API_ATTEMPT);
+        let reply = reply.ok_or("no reply")?;
+        let response = reply.json();
+        if response.is_null() || error_code(&response) == UNAVAILABLE {
+            return Err(format!("{}{}", reply.header, reply.text()));
+        }
+        Ok(response)
+    }
+
+    /// Repeats an API call until it has a response, which may be an error.
+    #[track_caller]
+    pub fn api(&mut self, call: &str, body: Value) -> Value {
+        eventually(call, || self.try_api(call, &body))
+    }
+
+    /// The same for a call that must succeed.
+    #[track_caller]
+    pub fn api_ok(&mut self, call: &str, body: Value) -> Value {
+        let response = self.api(call, body);
+        assert!(response["error"].is_null(), "{call}: {response}");
+        response
+    }
+
+    /// Repeats an API call without a body until `is` accepts the response.
+    #[track_caller]
+    pub fn api_until(&mut self, call: &str, is: impl Fn(&Value) -> bool) -> Value {
+        eventually(call, || {
+            let response = self.try_api(call, &Value::Null)?;
+            if is(&response) { Ok(response) } else { Err(response.to_string()) }
+        })
+    }
+
+    /// Creates a stream; returns its info.
+    #[track_caller]
+    pub fn create_stream(&mut self, config: Value) -> Value {
+        let name = config["name"].as_str().expect("a name");
+        self.api_ok(&format!("STREAM.CREATE.{name}"), config.clone())
+    }
+
+    /// Creates or updates a consumer with a `durable_name` or a `name`; returns its info.
+    #[track_caller]
+    pub fn create_consumer(&mut self, stream: &str, config: Value) -> Value {
+        let name = config["durable_name"].as_str().or(config["name"].as_str()).expect("a name");
+        let body = json!({ "stream_name": stream, "config": config });
+        self.api_ok(&format!("CONSUMER.CREATE.{stream}.{name}"), body)
+    }
+
+    /// Publishes until the stream acknowledges; returns the sequence. A message id keeps repetitions from
+    /// storing it twice.
+    #[track_caller]
+    pub fn publish(&mut self, subject: &str, payload: &str) -> u64 {
+        let id = format!("{}{}", self.inbox, self.requests);
+        eventually(&format!("an acknowledgement on {subject}"), || {
+            let headers = [("Nats-Msg-Id", id.as_str())];
+            let ack = self.try_request(subject, &headers, payload.as_bytes(), ATTEMPT);
+            let ack = ack.ok_or("no reply")?;
+            let sequence = ack.json()["seq"].as_u64().filter(|sequence| *sequence > 0);
+            sequence.ok_or_else(|| format!("{}{}", ack.header, ack.text()))
+        })
+    }
+
+    /// Pulls one message from a consumer, asking again until one comes.
+    #[track_caller]
+    pub fn fetch(&mut self, stream: &str, consumer: &str) -> Message {
+        eventually(&format!("a message of {consumer}"), || self.try_fetch(stream, consumer))
+    }
+
+    /// One pull request for one message.
+    pub fn try_fetch(&mut self, stream: &str, consumer: &str) -> Result<Message, String> {
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}");
+        let body = json!({ "batch": 1, "expires": 1_000_000_000 }).to_string();
+        self.requests += 1;
+        let reply = format!("{}{}", self.inbox, self.requests);
+        self.send(&subject, &reply, &[], body.as_bytes());
+        let until = Instant::now() + ATTEMPT;
+        loop {
+            let message = self.read(until).ok_or("no reply")?;
+            if message.reply.starts_with("$JS.ACK.") {
+                return Ok(message);
+            }
+            if message.subject == reply {
+                return Err(message.header);
+            }
+            self.keep(message);
+        }
+    }
+
+    /// Acknowledges a delivered message until the consumer confirms it.
+    #[track_caller]
+    pub fn ack(&mut self, message: &Message) {
+        eventually("a confirmed acknowledgement", || {
+            let reply =
+                self.try_request(&message.reply, &[], b"+ACK", ATTEMPT).ok_or("no reply")?;
+            if reply.status().is_none() { Ok(()) } else { Err(reply.header) }
+        });
+    }
+
+    /// Late replies to earlier requests are dropped.
+    fn keep(&mut self, message: Message) {
+        if !message.subject.starts_with(&self.inbox) {
+            self.delivered.push_back(message);
+        }
+    }
+
+    fn read(&mut self, until: Instant) -> Option<Message> {
+        loop {
+            if let Some(message) = self.parse() {
+                return Some(message);
+            }
+            if !self.fill(until) {
+                return None;
+            }
+        }
+    }
+
+    /// Reads more; `false` at the deadline or when the connection has ended.
+    fn fill(&mut self, until: Instant) -> bool {
+        let left = until.saturating_duration_since(Instant::now());
+        if left.is_zero() || self.stream.set_read_timeout(Some(left)).is_err() {
+            return false;
+        }
+        let mut chunk = [0; 16 * 1024];
+        match self.stream.read(&mut chunk) {
+            Ok(n) => {
+                self.input.extend_from_slice(&chunk[..n]);
+                n > 0
+            }
+            Err(error) => error.kind() == ErrorKind::Interrupted,
+        }
+    }
+
+    /// Takes commands from the input, up to the next complete message.
+    fn parse(&mut self) -> Option<Message> {
+        loop {
+            let start = self.input.iter().position(|byte| *byte == b'\n')? + 1;
+            let line = String::from_utf8_lossy(&self.input[..start]).into_owned();
+            let words: Vec<&str> = line.split_whitespace().collect();
+            let size = |word: &str| word.parse::<usize>().expect("a size");
+            let (subject, reply, header, total) = match words[..] {
+                ["MSG", subject, _, total] => (subject, "", 0, size(total)),
+                ["MSG", subject, _, reply, total] => (subject, reply, 0, size(total)),
+                ["HMSG", subject, _, header, total] => (subject, "", size(header), size(total)),
+                ["HMSG", subject, _, reply, header, total] => {
+                    (subject, reply, size(header), size(total))
+                }
+                _ => {
+                    assert!(!line.starts_with("-ERR"), "{line}");
+                    self.pongs += u64::from(line.starts_with("PONG"));
+                    if line.starts_with("PING") {
+                        self.write(b"PONG\r\n");
+                    }
+                    self.input.drain(..start);
+                    continue;
+                }
+            };
+            let body = self.input.get(start..start + total + 2)?;
+            let message = Message {
+                subject: subject.to_owned(),
+                reply: reply.to_owned(),
+                header: String::from_utf8_lossy(&body[..header]).into_owned(),
+                payload: body[header..total].to_vec(),
+            };
+            self.input.drain(..start + total + 2);
+            return Some(message);
+        }
+    }
+}

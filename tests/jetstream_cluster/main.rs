@@ -1,0 +1,24 @@
+//! Clustered JetStream with real processes. See [`harness`] for how a test gets a cluster.
+
+mod harness;
+
+mod exchange;
+
+mod accounts;
+mod across_links;
+mod api;
+mod domains;
+mod durability;
+mod extensions;
+mod faults;
+mod formation;
+mod health;
+mod hostile;
+mod isolation;
+mod layouts;
+mod members;
+mod mixed;
+mod monitoring;
+mod mqtt;
+mod peers;
+mod traffic;

@@ -1,0 +1,177 @@
+//! MQTT sessions and retained messages in a cluster.
+
+use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
+use crate::harness::{Cluster, Layout, eventually};
+use serde_json::{Value, json};
+use support::mqtt_wire::{Device, Hello};
+
+fn start(size: usize, options: &str) -> Cluster {
+    let extra = format!("mqtt {{ listen: \"127.0.0.1:-1\"\n {options} }}");
+    Cluster::start_with(Layout { extra, ..Layout::of(size) })
+}
+
+/// Connects again while the server has no reply from JetStream.
+pub fn connect(cluster: &Cluster, n: usize, hello: &Hello) -> Device {
+    eventually("a session", || {
+        let mut device = Device::open(&cluster[n]);
+        device.send(hello.packet());
+        let (_, body) = device.packet().ok_or("closed")?;
+        device.present = body[0] == 1;
+        if body[1] == 0 { Ok(device) } else { Err(format!("refused with {}", body[1])) }
+    })
+}
+
+#[track_caller]
+fn expect_retained(cluster: &Cluster, expected: &[(&str, &str)]) {
+    for n in cluster.running() {
+        let mut device = connect(cluster, n, &Hello::clean(&format!("reader{n}")));
+        let retained = device.retained("state/#");
+        let mut found: Vec<(&str, &str)> =
+            retained.iter().map(|m| (m.brief().0, m.brief().1)).collect();
+        found.sort_unstable();
+        assert_eq!(found, expected, "on server {n}");
+        device.leave();
+    }
+}
+
+fn replicas_of_streams(cluster: &Cluster) -> Vec<Value> {
+    let list = cluster.client(0).api_ok("STREAM.LIST", Value::Null);
+    let streams = list["streams"].as_array().cloned().unwrap_or_default();
+    streams.iter().map(|stream| stream["config"]["num_replicas"].clone()).collect()
+}
+
+/// The info of every consumer that MQTT subscriptions have, once each has a leader.
+fn consumers(cluster: &Cluster, count: usize) -> Vec<Value> {
+    let list = cluster.client(0).api_until("CONSUMER.LIST.$MQTT_msgs", |list| {
+        let all = list["consumers"].as_array().into_iter().flatten();
+        all.filter(|info| info["cluster"]["leader"].is_string()).count() == count
+    });
+    list["consumers"].as_array().cloned().unwrap_or_default()
+}
+
+#[test]
+fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
+    let mut cluster = start(3, "");
+    let mut device = connect(&cluster, 0, &Hello::new("device"));
+    assert!(!device.present);
+    assert_eq!(device.subscribe(&[("one/#", 1), ("two/#", 2)]), [1, 2]);
+    assert_eq!(replicas_of_streams(&cluster), vec![json!(3); 5]);
+    let mut publisher = connect(&cluster, 1, &Hello::clean("publisher"));
+    for (topic, qos) in [("one/a", 1), ("two/a", 2)] {
+        publisher.publish(topic, qos, false, "live");
+        assert_eq!(device.receive().brief(), (topic, "live", qos));
+    }
+    device.leave();
+    publisher.publish("one/b", 1, false, "kept");
+
+    cluster.kill(0);
+    let mut device = connect(&cluster, 2, &Hello::new("device"));
+    assert!(device.present);
+    // An acknowledgement that was under way at the kill may have been lost.
+    let kept =
+        std::iter::repeat_with(|| device.receive()).find(|message| message.brief().1 != "live");
+    assert_eq!(kept.expect("a message").brief(), ("one/b", "kept", 1));
+    device.leave();
+    // New sessions need only a quorum. Nobody answers a request for a consumer during the election.
+    cluster.meta_leader();
+    let mut other = connect(&cluster, 1, &Hello::new("other"));
+    assert_eq!(other.subscribe(&[("three", 1)]), [1]);
+    assert!(!connect(&cluster, 1, &Hello::clean("device")).present);
+}
+
+#[test]
+fn what_is_retained_is_the_same_on_every_server_and_after_restarts() {
+    let mut cluster = start(3, "");
+    let mut devices: Vec<Device> =
+        (0..3).map(|n| connect(&cluster, n, &Hello::clean(&format!("d{n}")))).collect();
+    devices[0].publish("state/a", 1, true, "old");
+    devices[0].publish("state/b", 1, true, "cleared");
+    devices[1].publish("state/a", 1, true, "new");
+    expect_retained(&cluster, &[("state/a", "new"), ("state/b", "cleared")]);
+    devices[2].publish("state/b", 1, true, "");
+    expect_retained(&cluster, &[("state/a", "new")]);
+    (0..3).for_each(|n| cluster.kill(n));
+    cluster.start_all();
+    cluster.stream_leader("$MQTT_rmsgs");
+    expect_retained(&cluster, &[("state/a", "new")]);
+}
+
+#[test]
+fn of_two_clients_with_one_id_on_two_servers_the_newer_one_wins() {
+    let cluster = start(3, "");
+    let mut older = connect(&cluster, 0, &Hello::new("twin"));
+    older.subscribe(&[("t", 1)]);
+    let mut newer = connect(&cluster, 1, &Hello::new("twin"));
+    assert!(newer.present);
+    older.expect_end();
+    connect(&cluster, 2, &Hello::clean("publisher")).publish("t", 1, false, "m");
+    assert_eq!(newer.receive().brief(), ("t", "m", 1));
+    let lines = cluster[0].log_lines();
+    assert_eq!(lines.iter().filter(|line| line.contains("same client ID")).count(), 1);
+}
+
+#[test]
+fn the_replicas_of_the_streams_follow_the_configuration() {
+    let mut cluster = start(3, "stream_replicas: 5");
+    let mut refused = Device::open(&cluster[0]);
+    refused.send(Hello::clean("early").packet());
+    cluster.wait_for_log(0, "no suitable peers for placement");
+    cluster.layout.extra = cluster.layout.extra.replace("stream_replicas: 5", "stream_replicas: 1");
+    cluster.reload(0);
+    let mut device = connect(&cluster, 0, &Hello::new("device"));
+    assert_eq!(device.subscribe(&[("t", 1)]), [1]);
+    assert_eq!(replicas_of_streams(&cluster), vec![json!(1); 5]);
+    connect(&cluster, 1, &Hello::clean("late")).publish("t", 1, false, "m");
+    cluster.wait_for_log(1, "stream replicas mismatch: current is 1 but configuration is 5");
+    assert_eq!(device.receive().brief(), ("t", "m", 1));
+}
+
+/// The messages stream has interest retention, so its consumers need a replica wherever it has one.
+#[test]
+fn consumers_have_the_replicas_of_the_stream_whatever_consumer_replicas_says() {
+    let options = "stream_replicas: 3, consumer_replicas: 1, consumer_memory_storage: true";
+    let mut cluster = start(3, options);
+    let mut device = connect(&cluster, 0, &Hello::new("device"));
+    assert_eq!(device.subscribe(&[("foo", 1)]), [1]);
+    assert_eq!(cluster.peers_in(&consumers(&cluster, 1)[0]), [0, 1, 2]);
+
+    (0..3).for_each(|n| cluster.kill(n));
+    cluster.layout.extra =
+        cluster.layout.extra.replace(options, "stream_replicas: 3, consumer_replicas: 2");
+    cluster.start_all();
+    for stream in ["$MQTT_msgs", "$MQTT_rmsgs", "$MQTT_sess"] {
+        cluster.stream_leader(stream);
+    }
+    let mut device = connect(&cluster, 0, &Hello::new("device"));
+    assert!(device.present);
+    assert_eq!(device.subscribe(&[("bar", 1)]), [1]);
+    for consumer in consumers(&cluster, 2) {
+        assert_eq!(cluster.peers_in(&consumer), [0, 1, 2], "{consumer}");
+    }
+}
+
+#[test]
+fn leafnodes_that_extend_a_domain_keep_their_sessions_in_their_own_cluster() {
+    let (hub, port) = hub("");
+    let mqtt = "mqtt { listen: \"127.0.0.1:-1\" }";
+    let mut leaves = leaves(2, "", format!("{mqtt}\n{}", remotes(&port, &BOTH_ACCOUNTS, "")));
+    leaves.start_all();
+    // While the meta leader cannot place a stream on the leafnodes, it falls back to the hub.
+    let probe = json!({ "name": "P", "num_replicas": 2, "placement": { "cluster": "LEAF" } });
+    eventually("a place", || {
+        let created = hub.client(0).try_api("STREAM.CREATE.P", &probe)?;
+        if created["cluster"]["name"] == "LEAF" { Ok(()) } else { Err(created.to_string()) }
+    });
+    let _devices = [0, 1].map(|n| {
+        let mut device = connect(&leaves, n, &Hello::new(&format!("device{n}")));
+        assert_eq!(device.subscribe(&[("t", 1)]), [1]);
+        device
+    });
+    let list = hub.client(0).api_until("STREAM.LIST", |list| {
+        list["streams"].as_array().is_some_and(|streams| streams.len() == 6)
+    });
+    for info in list["streams"].as_array().into_iter().flatten().chain(&consumers(&leaves, 2)) {
+        assert_eq!(info["cluster"]["name"], "LEAF", "{info}");
+        assert_eq!(leaves.peers_in(info), [0, 1], "{info}");
+    }
+}

@@ -1,0 +1,188 @@
+//! Connections between servers that go wrong: cut in the middle of a message, silent, flooded, or to somebody else
+//! than expected. Whoever is not part of it does not notice.
+
+use crate::script::{Actor, listening, play};
+use crate::servers::{Member, cluster, config};
+use crate::tcp_proxy::{HOLDS, Line, PASSES};
+use std::sync::atomic::Ordering;
+use support::{Server, Wire, wait_until};
+
+/// Two servers with a route over a line.
+fn over_a_line(options: &str) -> (Member, Member, Line) {
+    // Without an address of its own in what it tells, the other one would be connected to directly.
+    let first = Member::start(&config(&[], options, ""));
+    let line = Line::to(first.routes);
+    let second = Member::start(&config(&[line.at], options, ""));
+    first.wait_for_peers(1);
+    (first, second, line)
+}
+
+#[test]
+fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
+    let (first, second, line) = over_a_line("pool_size: -1");
+    let mut subscriber = first.client("");
+    subscriber.send("SUB foo 1\r\n");
+    subscriber.sync();
+    second.wait_for_interest("foo", 1);
+    let mut publisher = second.client("");
+    let body = "x".repeat(100_000);
+    for cut_after in [10, 5_000, 60_000] {
+        line.cut_after.store(cut_after, Ordering::Relaxed);
+        publisher.send(format!("PUB foo 100000\r\n{body}\r\n"));
+        publisher.sync();
+        first.wait_for_peers(0);
+        line.cut_after.store(usize::MAX, Ordering::Relaxed);
+        second.wait_for_interest("foo", 1);
+        publisher.send("PUB foo 2\r\nok\r\n");
+        assert_eq!(subscriber.message(), ("MSG foo 1 2".to_owned(), b"ok".to_vec()), "{cut_after}");
+    }
+    subscriber.expect_nothing();
+}
+
+#[test]
+fn a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew() {
+    for way in [0, 1] {
+        let (first, second, line) =
+            over_a_line("pool_size: -1, ping_interval: \"100ms\", ping_max: 2");
+        let before = line.connections.load(Ordering::Relaxed);
+        line.ways[way].store(HOLDS, Ordering::Relaxed);
+        wait_until("another connection", || {
+            (line.connections.load(Ordering::Relaxed) > before).then_some(())
+        });
+        line.ways[way].store(PASSES, Ordering::Relaxed);
+        first.wait_for_peers(1);
+        second.wait_for_peers(1);
+    }
+}
+
+#[test]
+fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
+    let (first, second, line) = over_a_line("");
+    let mut client = first.client("");
+    for round in 0..5 {
+        for sid in 0..500 {
+            client.send(format!("SUB s.{} {sid}\r\n", sid % 100 + round));
+        }
+        line.cut();
+        for sid in 0..500 {
+            client.send(format!("UNSUB {sid}\r\n"));
+        }
+        client.send(format!("SUB last.{round} {}\r\n", 1000 + round));
+        client.sync();
+    }
+    wait_until("the same interest", || {
+        let routes = second.monitor("/routez?subs=1");
+        let lists =
+            routes["routes"].as_array()?.iter().filter_map(|r| r["subscriptions_list"].as_array());
+        let mut subjects: Vec<String> = lists
+            .flatten()
+            .filter_map(|s| Some(s.as_str()?.to_owned()))
+            .filter(|s| !s.starts_with(['$', '_']))
+            .collect();
+        subjects.sort();
+
+        (subjects == ["last.0", "last.1", "last.2", "last.3", "last.4"]).then_some(())
+    });
+}
+
+#[test]
+fn a_peer_that_floods_with_interest_holds_up_nobody() {
+    let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
+    let at = listening(&server, "route");
+    let mut r = Actor::route(at, "");
+    let mut flood = String::new();
+    for n in 0..50_000 {
+        flood.push_str(&format!("RS+ $G flood.{n}\r\n"));
+    }
+    let flooding = std::thread::spawn(move || {
+        r.say(flood);
+        r.sync();
+        r
+    });
+    let (mut subscriber, mut publisher) = (server.client(""), server.client(""));
+    subscriber.send("SUB foo 1\r\n");
+    subscriber.sync();
+    let begun = std::time::Instant::now();
+    while !flooding.is_finished() {
+        let sent = std::time::Instant::now();
+        publisher.send("PUB foo 1\r\nx\r\n");
+        subscriber.message();
+        assert!(sent.elapsed().as_secs() < 5, "after {:?}", begun.elapsed());
+    }
+    let mut r = flooding.join().expect("no panic");
+    let mut a = Actor::client(&server, "");
+    play(
+        "the flood counts",
+        &mut [('a', &mut a), ('r', &mut r)],
+        "r< RS+ $G foo\na> PUB flood.7 1|x\nr< RMSG $G flood.7 1|x",
+    );
+}
+
+#[test]
+fn who_announces_itself_as_this_server_is_not_let_in() {
+    let members = cluster(2, "", "server_name: \"\"");
+    let id = members[0].monitor("/varz")["server_id"].as_str().expect("an id").to_owned();
+    for (id, name, log) in [
+        (id.as_str(), "x", "Router connection closed: Duplicate Route"),
+        ("OTHER", id.as_str(), "Remote server has a duplicate name"),
+    ] {
+        let mut wire = Wire::open(members[0].routes);
+        wire.send("CONNECT {\"name\":\"X\",\"cluster\":\"C\"}\r\n");
+        wire.send(format!("INFO {{\"server_id\":\"{id}\",\"server_name\":\"{name}\"}}\r\n"));
+        while wire.try_line().is_some() {}
+        members[0].wait_for_log(log);
+    }
+    members[0].wait_for_peers(1);
+    members[1].wait_for_peers(1);
+}
+
+/// Nobody answers the first INFO, or the CONNECT, for ever.
+#[test]
+fn every_phase_of_a_handshake_has_an_end() {
+    let server = Server::start(
+        "gateway { name: A, listen: \"127.0.0.1:-1\", authorization { user: g, password: p, timeout: 0.1 } }\n\
+         cluster { name: A, listen: \"127.0.0.1:-1\", authorization { user: r, password: p, timeout: 0.1 } }",
+    );
+    for port in ["gateways", "route"] {
+        let mut wire = Wire::open(listening(&server, port));
+        wire.expect_error("Authentication Timeout");
+        wire.expect_close();
+    }
+}
+
+#[test]
+fn random_bytes_on_any_port_close_that_connection_only() {
+    let server = Server::start(
+        "gateway { name: A, listen: \"127.0.0.1:-1\" }\nsystem_account: SYS\n\
+         accounts { SYS { users: [{ user: s, password: s }] } }\n\
+         cluster { name: A, listen: \"127.0.0.1:-1\" }\nleafnodes { listen: \"127.0.0.1:-1\" }",
+    );
+    ["rid:", "gid:", "lid:"].into_iter().for_each(|link| server.allow_fault(link));
+    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
+    let connects = [
+        ("route", "CONNECT {\"cluster\":\"A\"}\r\nINFO {\"server_id\":\"X\"}\r\n"),
+        ("gateways", "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\"}\r\n"),
+        ("leafnode", "CONNECT {}\r\n"),
+    ];
+    let verbs = [
+        "RS+ ", "RS- ", "RMSG ", "HMSG ", "LMSG ", "LS+ ", "LS- ", "A+ ", "A- ", "INFO ",
+        "CONNECT ", "",
+    ];
+    for round in 0..150 {
+        let (port, connect) = connects[round % connects.len()];
+        let mut wire = Wire::open(listening(&server, port));
+        wire.send(connect);
+        for _ in 0..5 {
+            let mut junk = verbs[round % verbs.len()].as_bytes().to_vec();
+            for _ in 0..random % 40 {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                let bytes = b"$G foo.*> 0123|+\r\n{}\":\xff\0";
+                junk.push(bytes[(random >> 33) as usize % bytes.len()]);
+            }
+            junk.extend_from_slice(b"\r\n");
+            wire.try_send(&junk);
+        }
+    }
+    let mut a = Actor::client(&server, "");
+    play("still there", &mut [('a', &mut a)], "a> SUB x 1\na> PUB x 1|y\na< MSG x 1 1|y\na=");
+}

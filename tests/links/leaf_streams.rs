@@ -1,0 +1,211 @@
+//! JetStream on both sides of leafnodes, without replicas.
+
+use crate::topology::{Topology, run};
+
+#[test]
+fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
+    run(r#"let from {"name":"EDGE","external":{"api":"$JS.edge.API"}}
+        start H hub jetstream=hub
+        line P H.leaf
+        start L remote=P jetstream=edge
+        start M remote=H jetstream=other
+        request L $JS.API.STREAM.CREATE.EDGE {"name":"EDGE","subjects":["e"]} => config
+        request L e one => seq=1
+        request H $JS.edge.API.INFO => streams=1
+        request H $JS.API.STREAM.CREATE.M {"name":"M","mirror":%from} => config
+        request H $JS.API.STREAM.CREATE.S {"name":"S","sources":[%from]} => config
+        request H $JS.API.STREAM.INFO.M => state.messages=1
+        request H $JS.API.STREAM.INFO.S => state.messages=1
+        # Another domain that comes and goes disturbs nothing.
+        restart M
+        leafs H=2
+        reload L leafnodes jetstream=edge
+        leafs H=1
+        request L e two => seq=2
+        reload L remote=P jetstream=edge
+        request H $JS.API.STREAM.INFO.M => state.messages=2
+        request H $JS.API.STREAM.INFO.S => state.messages=2
+        cut P
+        request L e three => seq=3
+        request H $JS.API.STREAM.INFO.M => state.messages=3 state.last_seq=3
+        request H $JS.API.STREAM.INFO.S => state.messages=3 state.last_seq=3"#);
+}
+
+#[test]
+fn a_server_without_streams_passes_requests_to_its_default_domain() {
+    run(r#"let with account=X{jetstream: enabled} accounts=SYS
+        start H hub jetstream=hub %with
+        start L remote=x@H{account: X} accounts=X,SYS {default_js_domain { X: hub }}
+        request L/x $JS.API.STREAM.CREATE.S {"name":"S"} => config.name=S
+        request H/x $JS.API.STREAM.INFO.S => config.name=S
+        start H hub jetstream %with {default_js_domain { X: "" }}
+        start L remote=x@H{account: X} accounts=X,SYS {default_js_domain { X: "" }}
+        request L/x $JS.API.STREAM.CREATE.T {"name":"T"} => config.name=T
+        start H hub jetstream %with
+        start L remote=x@H{account: X} jetstream %with
+        ours L log L name that in the client
+        request H/x $JS.API.STREAM.CREATE.U {"name":"U"} => *#1
+        request L/x $JS.API.INFO => *#1 *.streams=0
+        fail F jetstream=own %with {default_js_domain { X: hub }} => default_js_domain contains account name "X" with enabled JetStream"#);
+}
+
+#[test]
+fn the_api_of_a_domain_can_be_imported_along_a_chain() {
+    run(r#"let accounts accounts=SYS \
+            account=IN{jetstream: enabled, exports: [{ service: foo }, { service: "_INBOX.>" }, { service: "$JS.edge.API.>", response_type: stream }]} \
+            account=U{imports: [{ service: { account: IN, subject: foo } }, { service: { account: IN, subject: "_INBOX.>" } }, \
+                { service: { account: IN, subject: "$JS.edge.API.>" }, to: "edge.>" }]}
+        start H hub %accounts
+        start L remote=in@H{account: IN} jetstream=edge %accounts
+        start M hub remote=u@H
+        start N remote=M
+        request L/u edge.STREAM.CREATE.S {"name":"S","subjects":["foo"]} => config.name=S
+        request L/u foo one => seq=1
+        request N edge.STREAM.INFO.S => state.messages=1
+        request N foo two => stream=S"#);
+}
+
+#[test]
+fn a_reload_changes_mappings_into_a_stream_for_leafnodes_too() {
+    run(r#"start H hub jetstream=hub {mappings { in: "s.one" }}
+        start L remote=H
+        request H $JS.API.STREAM.CREATE.S {"name":"S","subjects":["s.*"]} => config
+        request L in x => stream=S
+        reload H hub jetstream=hub {mappings { other: "s.two" }}
+        request L other x => stream=S
+        request L $JS.hub.API.STREAM.MSG.GET.S {"last_by_subj":"s.two"} => message"#);
+}
+
+#[test]
+fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
+    run(r#"let api "external":{"api":"$JS.b.API"}
+        start H hub
+        start A remote=H jetstream=a
+        start B remote=H jetstream=b
+        leafs H=2
+        request B $JS.API.STREAM.CREATE.X {"name":"X","first_seq":1000000000} => config
+        request B $JS.API.STREAM.CREATE.Y {"name":"Y"} => config
+        request B X one => seq=1000000000
+        request A $JS.b.API.INFO => streams=2
+        request A $JS.API.STREAM.CREATE.S {"name":"S","sources":[{"name":"X",%api},{"name":"Y",%api}]} => config
+        request A $JS.API.STREAM.CREATE.M {"name":"M","mirror":{"name":"X",%api}} => config
+        request A $JS.API.STREAM.INFO.S => state.messages=1
+        request A $JS.API.STREAM.UPDATE.S {"name":"S","sources":[{"name":"Y",%api}]} => sources.*#1
+        request B X two => seq=1000000001
+        request A $JS.API.STREAM.INFO.M => state.first_seq=1000000000 state.messages=2
+        request B Y three => seq=1
+        request A $JS.API.STREAM.MSG.GET.S {"seq":2} => message.subject=Y
+        request A $JS.API.STREAM.INFO.S => state.messages=2"#);
+}
+
+#[test]
+fn a_leafnode_that_reconnects_leaves_the_sources_of_other_domains_alone() {
+    let mut topology = Topology::default();
+    topology.run(
+        r#"start H hub jetstream=hub
+        start L remote=H jetstream=l
+        start M remote=H jetstream=m
+        request H $JS.l.API.STREAM.CREATE.L {"name":"L"} => config
+        request H $JS.m.API.STREAM.CREATE.M {"name":"M"} => config
+        request H $JS.API.STREAM.CREATE.S {"name":"S","sources":[ \
+            {"name":"L","external":{"api":"$JS.l.API"}},{"name":"M","external":{"api":"$JS.m.API"}}]} => config
+        request L L one => seq
+        request M M one => seq
+        request H $JS.API.STREAM.INFO.S => sources.[name:L].lag=0 sources.[name:L].active>0 state.messages>1"#,
+    );
+    // Creating the source's consumer again would be a request to the API.
+    let requests =
+        |topology: &Topology| topology.server("L").monitor("/jsz")["api"]["total"].as_u64();
+    let before = requests(&topology).expect("a count");
+    topology.run(
+        "reload M leafnodes jetstream=m
+        leafs H=1
+        request M M two => seq
+        reload M remote=H jetstream=m
+        request H $JS.API.STREAM.INFO.S => state.messages>2",
+    );
+    assert_eq!(requests(&topology), Some(before));
+}
+
+#[test]
+fn servers_with_one_name_in_different_domains_both_keep_their_jetstream() {
+    run(r#"let with name=SAME account=X{jetstream: enabled} accounts=SYS
+        start H hub jetstream=hub %with
+        start L remote=x@H{account: X} remote=sys@H{account: SYS} jetstream=edge %with
+        leafs H,L=2
+        sub stats H/sys $SYS.SERVER.*.STATSZ
+        event stats server.id=<L.id> server.name=SAME server.domain=edge
+        request H/sys $SYS.REQ.SERVER.PING => *#2 *.server.name=SAME
+        request H/x $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request L/x $JS.API.INFO => *#1 *.domain=edge *.streams=0
+        request L/x $JS.hub.API.INFO => streams=1"#);
+}
+
+#[test]
+fn a_pull_request_crosses_an_import_on_each_side_of_a_leafnode() {
+    run(r#"let next $JS.hub.API.CONSUMER.MSG.NEXT
+        start H hub jetstream=hub \
+            account=JS{jetstream: enabled, exports: [{ service: "$JS.API.CONSUMER.MSG.NEXT.>", response: stream }]} \
+            account=IU{imports: [{ service: { account: JS, subject: "$JS.API.CONSUMER.MSG.NEXT.*.*" } }]}
+        start L remote=iu@H{account: X} account=X{exports: [{ service: "%next.>", response: stream }]} \
+            account=Y{imports: [{ service: { account: X, subject: "%next.*.*" } }]}
+        request H/js $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request H/js $JS.API.CONSUMER.CREATE.S.c {"stream_name":"S","config":{"durable_name":"c"}} => name=c
+        request L/y %next.S.c {"no_wait":true} => _header~404
+        request H/js S 1 => seq=1
+        request H/js S 2 => seq=2
+        client y L/y
+        y> SUB in 1
+        y> PUB %next.S.c in 1|2
+        y~ |1
+        y~ |2
+        y> PUB %next.S.c in 22|{"expires":2000000000}
+        request H/js $JS.API.CONSUMER.INFO.S.c => num_waiting=1
+        y> UNSUB 1
+        request H/js $JS.API.CONSUMER.INFO.S.c => num_waiting=0"#);
+}
+
+#[test]
+fn a_consumer_on_a_leafnode_delivers_behind_the_gateway_of_its_hub() {
+    run(r#"start A gateway=A accounts=SYS,X
+        start B gateway=B:A hub accounts=SYS,X
+        start L remote=x@B jetstream
+        request L $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request L S one => seq=1
+        request A/x S two => seq=2
+        client a A/x
+        a> SUB push 1
+        request L $JS.API.CONSUMER.CREATE.S.c {"stream_name":"S","config":{"durable_name":"c","deliver_subject":"push"}} => name=c
+        a~ MSG S 1 $JS.ACK.S.c.1.1.1.
+        a~ MSG S 1 $JS.ACK.S.c.1.2.2."#);
+}
+
+/// Each server that has the import makes one more copy.
+#[test]
+fn imports_along_a_chain_of_domains_add_up_and_a_mirror_gets_each_message_once() {
+    run(r#"let accounts account=F{jetstream: enabled, exports: [{ stream: "F.>" }]} \
+            account=T{jetstream: enabled, imports: [{ stream: { account: F, subject: "F.>" } }]}
+        start CLOUD hub jetstream=cloud %accounts
+        start EU remote=f@CLOUD{account: F} remote=t@CLOUD{account: T} jetstream=eu %accounts
+        start AP hub remote=f@CLOUD{account: F} remote=t@CLOUD{account: T} jetstream=ap %accounts
+        start CN remote=f@AP{account: F} remote=t@AP{account: T} jetstream=cn %accounts
+        sub f CN/f F.EU.>
+        sub t CN/t F.EU.>
+        pub EU/f F.EU.data => f t t t t
+        request CLOUD/f $JS.API.STREAM.CREATE.S {"name":"S"} => config
+        request CN/f S one => seq=1
+        request CN/f $JS.cloud.API.INFO => streams=1
+        request CN/f $JS.API.STREAM.CREATE.M {"name":"M","mirror":{"name":"S","external":{"api":"$JS.cloud.API"}}} => config
+        request EU/f S two => seq=2
+        request CN/f $JS.API.STREAM.INFO.M => state.messages=2 state.last_seq=2"#);
+}
+
+#[test]
+fn the_denials_between_domains_do_not_pile_up_when_a_leafnode_reconnects() {
+    run(r#"start H hub jetstream=hub accounts=SYS
+        start L remote=sys@H{account: SYS, deny_exports: [secret]} jetstream=edge accounts=SYS
+        leafs L=1
+        restart H
+        leafs H=1
+        see L /varz leaf.remotes.*.deny.exports.*#1"#);
+}

@@ -1,0 +1,265 @@
+//! Links between servers whose accounts and users an operator has signed.
+
+use crate::topology::Topology;
+use data_encoding::BASE64URL_NOPAD;
+use nkeys::KeyPair;
+use serde_json::{Value, json};
+use support::realm::{Credentials, Realm, Tenant};
+
+/// A topology with `%trust` for the operator, `%memory` for a resolver that knows the system account, and `%sys` for a
+/// user of it.
+struct Signed {
+    realm: Realm,
+    topology: Topology,
+    files: tempfile::TempDir,
+    tokens: Vec<String>,
+}
+
+/// A token with other members in its `nats` part, signed anew.
+fn with(token: &str, signer: &KeyPair, changes: &Value) -> String {
+    fn merge(into: &mut Value, changes: &Value) {
+        match changes.as_object() {
+            Some(members) => members.iter().for_each(|(key, value)| merge(&mut into[key], value)),
+            None => *into = changes.clone(),
+        }
+    }
+    let parts: Vec<&str> = token.split('.').collect();
+    let claims = BASE64URL_NOPAD.decode(parts[1].as_bytes()).expect("base64");
+    let mut claims: Value = serde_json::from_slice(&claims).expect("JSON");
+    merge(&mut claims["nats"], changes);
+    claims["iss"] = signer.public_key().into();
+    let signed = format!("{}.{}", parts[0], BASE64URL_NOPAD.encode(claims.to_string().as_bytes()));
+    let signature = signer.sign(signed.as_bytes()).expect("a signature");
+    format!("{signed}.{}", BASE64URL_NOPAD.encode(&signature))
+}
+
+/// A user of the account with such claims.
+fn user(tenant: &Tenant, signer: &KeyPair, changes: &Value) -> Credentials {
+    let plain = tenant.user();
+    Credentials { jwt: with(&plain.jwt, signer, changes), ..plain }
+}
+
+impl Signed {
+    fn new() -> Signed {
+        let (realm, mut topology) = (Realm::new(), Topology::default());
+        let bearer = realm.system.user_with(|user| user.user.bearer_token = true);
+        topology.set("trust", realm.head().replace('\n', ", ")).set("sys", bearer.jwt);
+        let files = tempfile::tempdir().expect("a directory");
+        let tokens = vec![format!("{}: {}", realm.system.id(), realm.token(&realm.system))];
+        let mut signed = Signed { realm, topology, files, tokens };
+        signed.topology.set("preload", format!("resolver_preload {{ {} }}", signed.tokens[0]));
+        signed
+    }
+
+    /// Makes an account known as `%Name`, with the token `%Name_jwt`, the client `%Name_user`, and `%Name_creds` for a
+    /// leafnode. `%memory` is a resolver that has all accounts so far.
+    fn account(&mut self, name: &str, changes: &Value) -> Tenant {
+        let tenant = Tenant::new(name);
+        let token = self.token(&tenant, changes);
+        self.tokens.push(format!("{}: {token}", tenant.id()));
+        let memory = format!("resolver: MEMORY, resolver_preload {{ {} }}", self.tokens.join(", "));
+        let bearer = tenant.user_with(|user| user.user.bearer_token = true);
+        self.topology.set(name, tenant.id()).set(&format!("{name}_jwt"), token);
+        self.topology.set(&format!("{name}_user"), bearer.jwt).set("memory", memory);
+        self.credentials(&format!("{name}_creds"), &tenant.user(), "\n");
+        tenant
+    }
+
+    fn token(&self, tenant: &Tenant, changes: &Value) -> String {
+        with(&self.realm.token(tenant), &self.realm.operator, changes)
+    }
+
+    /// Defines `%name` as the member of a remote that names a file with these credentials.
+    fn credentials(&mut self, name: &str, user: &Credentials, line_end: &str) {
+        let text = format!(
+            "-----BEGIN NATS USER JWT-----\n{}\n------END NATS USER JWT------\n\n** IMPORTANT **\n\n\
+             -----BEGIN USER NKEY SEED-----\n{}\n------END USER NKEY SEED------\n",
+            user.jwt,
+            user.key.seed().expect("a seed")
+        );
+        let path = self.files.path().join(name);
+        std::fs::write(&path, text.replace('\n', line_end)).expect("written");
+        self.topology.set(name, format!("credentials: {path:?}"));
+    }
+}
+
+#[test]
+fn a_leafnode_logs_in_with_a_token_that_says_what_it_may_do() {
+    let (mut signed, signer) = (Signed::new(), KeyPair::new_account());
+    let tenant = signed.account("X", &json!({ "signing_keys": [signer.public_key()] }));
+
+    let rights = json!({ "pub": { "deny": ["up.no"] }, "sub": { "deny": ["down.no"] }, "issuer_account": tenant.id() });
+    signed.credentials("limited", &user(&tenant, &signer, &rights), "\r\n");
+    signed.credentials("stranger", &Tenant::new("stranger").user(), "\n");
+    signed.topology.run(
+        "start H hub {%trust %memory}
+        open x H.leaf
+        x: LS+ foo~
+        x~ Authorization Violation
+        start L remote=H
+        log L Authorization Violation
+        start L remote=H{%stranger}
+        log L Authorization Violation
+        start L remote=H{%limited}
+        see H /leafz leafs.*.account=%X
+        sub up H/%X_user up.*
+        sub down L down.*
+        pub L up.ok => up
+        pub H/%X_user down.ok => down
+        pub L up.no =>
+        pub H/%X_user down.no =>",
+    );
+}
+
+#[test]
+fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
+    let mut signed = Signed::new();
+    let exports =
+        json!([{ "subject": "news", "type": "stream" }, { "subject": "svc", "type": "service" }]);
+    let from = signed.account("X", &json!({ "exports": exports })).id();
+    let imports = json!([
+        { "account": from, "subject": "news", "local_subject": "in.news", "type": "stream" },
+        { "account": from, "subject": "svc", "local_subject": "ask", "type": "service" },
+    ]);
+    let to = signed.account("Y", &json!({ "imports": imports }));
+    let limited = user(&to, &to.key, &json!({ "bearer_token": true, "pub": { "deny": ["no"] } }));
+    signed.topology.set("limited", limited.jwt).run(
+        "let hub cluster=C:A{accounts: [%X]} gateway=C hub {%trust %memory}
+        start A B %hub
+        start G gateway=G:A {%trust %memory}
+        see A /routez routes.[account:%X]#1
+        start L remote=B{%Y_creds}
+        sub news L in.news
+        sub service A/%X_user svc
+        pub A/%X_user news => news:in.news
+        pub G/%X_user news => news
+        ask L ask => service
+        reload A B %hub
+        pub A/%X_user news => news
+        ask L ask => service
+        close service
+        sub service G/%X_user svc
+        ask L ask => service
+        request A/%limited $SYS.REQ.USER.INFO => data.account=%Y data.permissions.publish.deny.0=no",
+    );
+}
+
+#[test]
+fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
+    let mut signed = Signed::new();
+    let tenant = signed.account("X", &json!({ "limits": { "leaf": 2 } }));
+    let lower = signed.token(&tenant, &json!({ "limits": { "leaf": 1, "conn": 1 } }));
+    signed.topology.set("lower", lower).run(
+        "start A B cluster=C:A hub {%trust %memory}
+        sub counts B/%sys $SYS.ACCOUNT.%X.SERVER.CONNS
+        request B/%sys $SYS.REQ.SERVER.PING => *#2
+        client a B/%X_user
+        client b B/%X_user
+        # One that A closes must not come to B before the lower limit does.
+        start L1 L2 remote=A{%X_creds, ignore_discovered_servers: true}
+        event counts server.name=A leafnodes=2
+        start L3 remote=A{%X_creds}
+        log L3 maximum account active connections exceeded
+        start L3 remote=B{%X_creds}
+        log L3 maximum account active connections exceeded
+        kill L3
+        request A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %lower => *#2 *.data.code=200
+        # A Go server closes both leafnodes, and does not let one back in.
+        ours A leafs A=1 B=0
+        b.
+        a=",
+    );
+}
+
+#[test]
+fn signed_mappings_hold_for_the_cluster_that_they_name() {
+    let mut signed = Signed::new();
+    let to = |cluster: &str| json!({ "subject": format!("in.{cluster}"), "weight": 100, "cluster": cluster });
+    signed.account("X", &json!({ "mappings": { "foo": [to("A"), to("B")] } }));
+    signed.topology.run(
+        "start A cluster=A gateway=A {%trust %memory}
+        start B cluster=B gateway=B:A {%trust %memory}
+        sub s A/%X_user in.*
+        pub A/%X_user foo => s:in.A
+        pub B/%X_user foo => s:in.B",
+    );
+}
+
+#[test]
+fn an_account_that_one_server_has_is_fetched_by_the_others() {
+    for (first, second) in [("cluster=C", "cluster=C:A"), ("gateway=A", "gateway=B:A")] {
+        let mut signed = Signed::new();
+        signed.account("X", &json!({}));
+        signed.account("Y", &json!({}));
+        signed.topology.set("1", first).set("2", second).run(
+            r#"start A %1 {%trust %preload, resolver { type: full, dir: jwts }}
+            request A/%sys $SYS.REQ.CLAIMS.UPDATE %X_jwt => data.code=200
+            sub s A/%X_user foo
+            start B %2 {%trust %preload, resolver { type: cache, dir: jwts, timeout: "1s" }}
+            request A/%sys $SYS.REQ.SERVER.PING => *#2
+            request B/%sys $SYS.REQ.SERVER.PING => *#2
+            pub B/%X_user foo => s
+            open y B.client
+            y: CONNECT {"jwt":"%Y_user"}~PING~
+            y~ Authorization Violation
+            request B/%sys $SYS.REQ.CLAIMS.UPDATE %Y_jwt => data.code=200
+            request B/%sys $SYS.REQ.ACCOUNT.%Y.CLAIMS.LOOKUP => _body=%Y_jwt
+            sub t B/%Y_user foo
+            pub A/%Y_user foo => t"#,
+        );
+    }
+}
+
+#[test]
+fn denials_of_a_token_and_of_domains_hold_together() {
+    let mut signed = Signed::new();
+    let tenant = signed.account(
+        "X",
+        &json!({ "limits": { "mem_storage": -1, "disk_storage": -1, "streams": -1 } }),
+    );
+    let denied = json!({ "pub": { "deny": ["up.no"] }, "sub": { "deny": ["down.no"] } });
+    signed.credentials("limited", &user(&tenant, &tenant.key, &denied), "\n");
+    signed.account("Y", &json!({}));
+    signed.topology.run(
+        r#"start H hub jetstream=hub {%trust %memory, default_js_domain { %Y: edge }}
+        start L remote=H{%limited, deny_imports: [down.local]} jetstream=edge
+        start M remote=H{%Y_creds} jetstream=edge
+        sub up H/%X_user up.*
+        sub down L down.*
+        pub L up.ok => up
+        pub H/%X_user down.ok => down
+        pub L up.no =>
+        pub H/%X_user down.no =>
+        pub H/%X_user down.local =>
+        request L $JS.API.INFO => *#1 *.domain=edge
+        request L $JS.hub.API.INFO => domain=hub
+        request H/%X_user $JS.edge.API.INFO => domain=edge
+        request H/%Y_user $JS.API.INFO => domain=edge"#,
+    );
+}
+
+#[test]
+fn a_signed_service_is_measured_across_gateways_until_its_claims_say_otherwise() {
+    let mut signed = Signed::new();
+    let export = |latency: Value| json!({ "exports": [{ "subject": "svc", "type": "service", "service_latency": latency }] });
+    let from = signed.account("X", &export(json!({ "sampling": 100, "results": "first" })));
+    let changed = signed.token(&from, &export(json!({ "sampling": 100, "results": "second" })));
+    signed.account(
+        "Y",
+        &json!({ "imports": [{ "account": from.id(), "subject": "svc", "type": "service" }] }),
+    );
+    signed.topology.set("changed", changed).run(
+        "start A gateway=A {%trust %memory}
+        start B gateway=B:A {%trust %memory}
+        request A/%sys $SYS.REQ.SERVER.PING => *#2
+        request B/%sys $SYS.REQ.SERVER.PING => *#2
+        sub service B/%X_user svc
+        sub results A/%X_user first
+        sub results - second
+        ask A/%Y_user svc => service
+        event results _subject=first status=200 requestor.acc=%Y responder.server=B
+        request A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %changed => *#2
+        ask A/%Y_user svc => service
+        event results _subject=second status=200",
+    );
+}

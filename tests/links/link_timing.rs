@@ -1,0 +1,196 @@
+//! Pings, deadlines and slow peers on all kinds of links.
+
+use crate::topology::{Topology, for_each, run};
+use support::Wire;
+
+/// The block of each kind of link, the port's name, and what a peer says to be let in.
+const KINDS: [(&str, &str, &str); 3] = [
+    ("cluster=C", "route", "CONNECT {\"cluster\":\"C\"}\r\nINFO {\"server_id\":\"R\"}\r\n"),
+    ("gateway=C", "gateway", "CONNECT {\"gateway\":\"Y\"}\r\nINFO {\"gateway\":\"Y\"}\r\n"),
+    ("hub", "leaf", "CONNECT {}\r\n"),
+];
+
+#[test]
+fn every_link_is_pinged_and_closed_when_it_stops_answering() {
+    for (block, port, hello) in KINDS {
+        let (own, all) = ("{ping_interval: \"40ms\", ping_max: 3}", "");
+        let (own, all) = if port == "route" { (own, all) } else { (all, own) };
+        let mut topology = Topology::default();
+        topology.run(&format!("start A {block}{own} {all}"));
+        let mut wire = Wire::open(topology.address(&format!("A.{port}")));
+        wire.send(format!("{hello}PING\r\n"));
+        let lines: Vec<String> = std::iter::from_fn(|| wire.try_line()).collect();
+        let count = |text: &str| lines.iter().filter(|line| *line == text).count();
+        assert_eq!((count("PONG"), count("-ERR 'Stale Connection'")), (1, 1), "{port}: {lines:?}");
+        assert!(count("PING") >= 3, "{port}: {lines:?}");
+    }
+}
+
+/// Every phase of a link has a deadline, and the server tries again.
+#[test]
+fn a_peer_that_never_speaks_is_left_and_dialed_again() {
+    let pings = "ping_interval: \"50ms\", ping_max: 1";
+    let tls = "tls { %cert, %ca, timeout: 0.1 }";
+    for_each(
+        &[
+            &format!(
+                "cluster=C:P{{compression: s2_fast, {pings}}} | Router connection closed: Stale"
+            ),
+            &format!("gateway=X:Y/P {{{pings}}} | Gateway connection closed: Stale"),
+            &format!("gateway=X:Y/P{{{tls}}} | TLS gateway handshake error"),
+            "remote=P{first_info_timeout: \"50ms\"} | Leafnode connection closed: Read Error",
+            "remote=ws://P{first_info_timeout: \"50ms\"} | Leafnode connection closed: Read Error",
+        ],
+        "listen P
+        start A %1
+        accept x P
+        log A %2
+        accept y P",
+    );
+}
+
+/// A slow line is given the time that is configured, and only its delay raises the level of `s2_auto`.
+#[test]
+fn a_slow_line_gets_its_time_and_more_compression() {
+    for_each(
+        &["leaf | P", "ws | ws://P"],
+        r#"start H hub{compression: s2_fast} websocket
+        line P H.%1
+        delay P 200
+        start L remote=%2{first_info_timeout: "15s", compression: { mode: s2_auto, rtt_thresholds: ["40ms", "20s"] }} \
+            {ping_interval: "100ms", ping_max: 200}
+        leafs L=1
+        delay P 0
+        see L /leafz leafs.0.compression=s2_uncompressed leafs.0.rtt~s
+        remember L
+        delay P 50
+        see L /leafz leafs.0.compression=s2_fast
+        delay P 0
+        see L /leafz leafs.0.compression=s2_uncompressed
+        same L"#,
+    );
+}
+
+#[test]
+fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
+    let rules = "write_deadline: \"100ms\", write_timeout";
+    for (own, other, port, counter, policy) in [
+        ("cluster=C{pool_size: -1, ", "cluster=C:P{%tls}", "route", "routes", "close"),
+        ("gateway=X:Y/P{", "gateway=Y{%tls}", "gateway", "gateways", "retry"),
+        ("hub{compression: off, ", "remote=P{%tls}", "leaf", "leafs", "default"),
+    ] {
+        let behind = if port == "gateway" { "B" } else { "A" };
+        let mut topology = Topology::default();
+        topology.run(&format!(
+            "line P {behind}.{port}
+            start A {own}%tls, {rules}: {policy}}}
+            start B {other}
+            sub s B load
+            pub A load => s
+            hold P"
+        ));
+        let server = topology.server("A");
+        let (mut publisher, message) = (server.client(""), large_message());
+        support::wait_until("a slow link", || {
+            publisher.send(&message);
+            server
+                .log_lines()
+                .iter()
+                .any(|line| line.contains("Slow Consumer Detected"))
+                .then_some(())
+        });
+        topology.run(&format!(
+            "log A connection closed: Slow Consumer (Write Deadline)
+            see A /varz slow_consumer_stats.{counter}>0 slow_consumer_stats.clients=0 slow_consumers>0"
+        ));
+    }
+}
+
+fn large_message() -> String {
+    format!("PUB load 500000\r\n{}\r\n", "x".repeat(500_000))
+}
+
+/// A route that falls behind but makes progress is kept.
+#[test]
+fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
+    let mut topology = Topology::default();
+    topology.run(
+        r#"start A cluster=C{pool_size: -1, write_deadline: "3s"}
+        line P A.route
+        start B cluster=C:P
+        peers A=1
+        remember A"#,
+    );
+    let mut subscriber = topology.server("B").client("");
+    subscriber.send("SUB load 1\r\n");
+    topology.run("interest A load 1\ndelay P 10");
+    std::thread::spawn(move || while subscriber.try_bytes(1 << 20).is_some() {});
+    let mut publisher = topology.server("A").client("");
+    publisher.send(large_message().repeat(48));
+    topology.run(
+        "log A Slow Consumer Detected
+        delay P 0
+        log A Slow Consumer Recovered
+        same A
+        see A /varz slow_consumer_stats.routes>0",
+    );
+}
+
+/// Interest ends on every server with its connection, however that ends.
+#[test]
+fn the_interest_of_a_slow_consumer_ends_on_the_other_server() {
+    let mut topology = Topology::default();
+    topology.run(
+        "start A cluster=C {max_pending: 1000000, max_payload: 1000000}
+        start B cluster=C:A
+        client s A
+        s> SUB load 1
+        interest B load 1",
+    );
+    topology.server("B").client("").send(large_message().repeat(40));
+    topology.run(
+        "log A Slow Consumer
+        interest B load 0
+        see A /connz?state=closed&subs=1 connections.0.subscriptions_list.0=load",
+    );
+}
+
+#[test]
+fn failed_attempts_are_errors_as_often_as_configured_before_and_after_a_connection() {
+    run(r#"let reports {debug: true, connect_error_reports: 3, reconnect_error_reports: 2}
+        start H hub
+        start B cluster=C
+        start G gateway=Y
+        start A cluster=C:B{pool_size: -1} gateway=C:G remote=H accounts=SYS %reports
+        start N cluster=N:Z gateway=N:Z/Z remote=Z accounts=SYS %reports
+        peers A=1
+        gateways A=1
+        leafs A=1
+        kill H B G
+        let leaf Error trying to connect as leafnode to remote server
+        log N [DBG] %leaf "<Z.leaf>" (attempt 2)
+        log N [ERR] %leaf "<Z.leaf>" (attempt 3)
+        log A [ERR] %leaf "<H.leaf>" (attempt 2)
+        log A [DBG] %leaf "<H.leaf>" (attempt 3)
+        log N [ERR] Error trying to connect to route (attempt 1)
+        log N [DBG] Error trying to connect to route (attempt 2)
+        log A [ERR] Error trying to connect to route (attempt 2)
+        log N [INF] Connecting to explicit gateway "Z" (<Z.gateway>) at <Z.gateway> (attempt 1)
+        log N [DBG] Connecting to explicit gateway "Z" (<Z.gateway>) at <Z.gateway> (attempt 2)
+        log N [DBG] Error connecting to explicit gateway "Z" (<Z.gateway>) at <Z.gateway> (attempt 2)
+        log A [ERR] Error connecting to explicit gateway "Y" (<G.gateway>) at <G.gateway> (attempt 2)"#);
+}
+
+#[test]
+fn a_server_ends_at_once_while_it_dials_and_takes_its_links_along() {
+    run(r#"listen P
+        start B gateway=Y
+        start A cluster=C:P gateway=C:B,Z/P remote=P hub websocket accounts=SYS
+        see A /gatewayz port=<A.gateway.port>
+        gateways B=1/1
+        sub s A foo q *50
+        fail D {cluster { name: C, listen: "<A.route>" }} => Error listening on router port
+        signal A TERM
+        log A Server Exiting
+        gateways B=0/0"#);
+}

@@ -1,0 +1,153 @@
+//! Traces of messages that cross links.
+
+use crate::topology::{for_each, run};
+
+#[test]
+fn each_server_on_the_way_tells_where_a_message_came_from_and_went() {
+    for_each(
+        &[
+            "cluster=C | cluster=C:A | route",
+            "cluster=C{pool_size: -1} | cluster=C:A{pool_size: -1} | route",
+            "cluster=C{accounts: [X]} | cluster=C:A{accounts: [X]} | route",
+            "gateway=A | gateway=B:A | gateway",
+            "hub | remote=x@A{account: X} | leaf",
+            "remote=x@B{account: X} | hub | leaf",
+        ],
+        "start A %1 accounts=X
+        start B %2 accounts=X
+        sub this A/x foo.>
+        sub far B/x foo.*
+        sub worker B/x foo.a work
+        pub A/x foo.a => this far worker
+        trace A/x foo.a => A <A >%3:B >this; B#1 <%3:A >far >worker/work
+        trace A/x foo.a.b => A <A >this",
+    );
+}
+
+#[test]
+fn hops_are_counted_over_all_kinds_of_links() {
+    run("start A1 cluster=A gateway=A accounts=X,SYS
+        start A2 cluster=A:A1 gateway=A hub accounts=X,SYS
+        start B gateway=B:A1 hub accounts=X,SYS
+        start L1 hub remote=x@A2{account: X} accounts=X
+        start L2 remote=x@L1{account: X} accounts=X
+        start M remote=x@B{account: X} accounts=X
+        sub l L2/x foo
+        sub m M/x foo
+        pub A1/x foo => l m
+        trace A1/x foo => A1 <A1 >gateway:B >route:A2; A2#1 <route:A1 >leaf:L1; L1#2 <leaf:A2 >leaf:L2; \
+            L2#3 <leaf:L1 >l; B#1 <gateway:A1 >leaf:M; M#2 <leaf:B >m");
+}
+
+#[test]
+fn a_server_that_knows_no_traces_gets_only_what_is_to_be_delivered() {
+    let old = r#""server_id":"OLD","server_name":"OLD","headers":true"#;
+    for_each(
+        &[
+            r#"cluster=C{pool_size: -1} | route o A {"server_name":"OLD"} | | RS+ $G foo |"#,
+            r#"hub | leaf o A {"name":"OLD","headers":true} | | LS+ foo |"#,
+            // A Go server does not report the gateway in the trace.
+            &format!(
+                r#"gateway=A:B/P | accept o P {{{old},"gateway":"B","gateway_iom":true}} | o~ INFO | RS+ $G foo | ours A"#
+            ),
+        ],
+        r"listen P
+        start A %1
+        %5
+        %2
+        %3
+        o> %4
+        sub traces A $SYS.t
+        client a A
+        a> HPUB foo 60 64|NATS/1.0~Nats-Trace-Dest: $SYS.t~Nats-Trace-Only: true~~only
+        event traces events.[type:eg].error~'does not support message tracing'
+        o=
+        a> HPUB foo 37 41|NATS/1.0~Nats-Trace-Dest: $SYS.t~~both
+        event traces events.[type:eg].name=OLD
+        o~ both",
+    );
+}
+
+const SHARING: &str = r#"let accounts accounts=SYS \
+    account=X{exports: [{ service: "svc", allow_trace: true }, { service: "quiet" }, { stream: "news.>" }]} \
+    account=Y{imports: [{ service: { account: X, subject: svc }, to: ask }, { service: { account: X, subject: quiet } }, \
+        { stream: { account: X, subject: "news.>" }, prefix: y, allow_trace: true }]} \
+    account=Z{imports: [{ stream: { account: X, subject: "news.>" }, prefix: z }]}"#;
+
+#[test]
+fn a_trace_goes_into_another_account_where_that_is_allowed() {
+    for_each(
+        &[
+            "cluster=C | cluster=C:A | route",
+            "gateway=A | gateway=B:A | gateway",
+            "hub | remote=x@A{account: X} | leaf",
+            "remote=x@B{account: X} | hub | leaf",
+        ],
+        &format!(
+            "{SHARING}
+            start A %1 %accounts
+            start B %2 %accounts
+            sub service B/x svc
+            sub quiet B/x quiet
+            ask A/y ask => service
+            ask A/y quiet => quiet
+            trace A/y ask => A <A >%3:B service:X:svc; B#1 <%3:A >service
+            trace A/y quiet => A <A service:X:quiet
+            sub y B/y y.news.*
+            sub z B/z z.news.*
+            pub A/x news.a => y z
+            trace A/x news.a => A <A >%3:B; B#1 <%3:A >y stream:Y:y.news.a stream:Z:z.news.a"
+        ),
+    );
+}
+
+#[test]
+fn a_trace_that_an_account_has_sampled_goes_on_at_the_next_server() {
+    run(r#"let traced account=X{msg_trace: { dest: traces, sampling: 100 }}
+        start A cluster=C %traced
+        start B cluster=C:A %traced
+        sub s B/x foo
+        sub traces A/x traces
+        pub A/x foo => s
+        interest B traces 1
+        client a A/x
+        a> HPUB foo 82 82|NATS/1.0~traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01~~
+        event traces server.name=B events.[type:eg].name=s"#);
+}
+
+#[test]
+fn every_server_behind_a_chain_of_imports_reports_to_the_account_that_asks() {
+    run(r#"let accounts accounts=SYS account=X{exports: [{ service: "x.>", allow_trace: true }]} \
+            account=Y{imports: [{ service: { account: X, subject: "x.>" }, to: "y.>" }], exports: [{ service: "y.>", allow_trace: true }]} \
+            account=Z{imports: [{ service: { account: Y, subject: "y.>" }, to: "z.>" }]}
+        start A cluster=C gateway=C hub %accounts
+        start B cluster=C:A gateway=C %accounts
+        start G gateway=G:A %accounts
+        start L1 hub remote=x@A
+        start L2 remote=L1
+        sub b B/x x.>
+        sub g G/x x.>
+        sub l L2 x.>
+        pub A/z z.1 => b g l
+        trace A/z z.1 => A <A >gateway:G >leaf:L1 >route:B service:X:x.1 service:Y:y.1; B#1 <route:A >b; \
+            G#1 <gateway:A >g; L1#1 <leaf:A >leaf:L2; L2#2 <leaf:L1 >l"#);
+}
+
+#[test]
+fn a_route_takes_the_trace_of_an_imported_service_only_if_it_may_import_responses() {
+    run(r#"let accounts accounts=SYS account=X{exports: [{ service: "x.>", allow_trace: true }]} \
+            account=Y{imports: [{ service: { account: X, subject: "x.>" }, to: "y.>" }]}
+        let subjects "x.>", "y.>", "traces.>", "_INBOX.>"
+        start A B cluster=C:A{permissions { import: [%subjects, "_R_.>"] }} %accounts
+        sub service B/x x.>
+        ask A/y y.1 => service
+        trace A/y y.1 => A <A >route:B service:X:x.1; B#1 <route:A >service
+        reload A B cluster=C:A{permissions { import: [%subjects] }} %accounts
+        pub A/y y.1 => service
+        client a A/y
+        client b B/x
+        b> SUB x.2 1
+        a> HPUB y.2 40 40|NATS/1.0~Nats-Trace-Dest: traces.no~~
+        log B Publish Violation
+        b="#);
+}

@@ -1,0 +1,199 @@
+//! What went wrong in clusters of others, as far as no replicated stream is needed. Those that have a
+//! test elsewhere:
+//!
+//! | Scenario | Test |
+//! |---|---|
+//! | 32 interest ends equal to the subscriptions | `faults::interest_is_the_same_after_a_line_was_cut_while_it_changed`, and whole clusters in `cluster::links::sim` |
+//! | 34 interest ends with its connection on every server | `route_protocol::subscriptions_from_before_are_told_and_all_end_with_their_client` |
+//! | 36 the time for a login begins when the server gets to the client | [`a_busy_server_does_not_take_late_logins_for_wrong_ones`] |
+//! | 37 one name as the only route | [`one_name_is_enough_to_find_everybody`], `joining::a_server_that_is_its_own_route_notices` |
+//! | 38 a route that fell behind | `faults::a_peer_that_floods_with_interest_holds_up_nobody`, [`a_route_outlives_a_slow_client`] |
+//! | 39 an account added server by server | `messages::an_account_that_is_added_later_hears_what_was_told_before` |
+//! | 40 the level of compression under load | `cluster::links::compression`, the tests of `AutoLevel` |
+//! | 41 renewed certificates | [`renewed_certificates_reach_links_without_closing_them`] |
+//! | 42 addresses behind NAT | `joining::an_address_to_advertise_is_what_others_are_told` |
+//! | 44 every phase of a link has a deadline | `faults::every_phase_of_a_handshake_has_an_end`, `leaf_protocol::a_hub_that_says_nothing_is_left_and_tried_again` |
+//! | 45 one of several leafnodes restarted | [`a_group_behind_one_of_several_leafnodes_stays_reachable`] |
+//! | 46 slow links | `faults::a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew`, `cluster::links::heartbeat` |
+//! | 47 a restart further along a chain | [`a_restart_in_a_chain_leaves_no_interest_and_loses_none`] |
+//! | 48 an edge that was offline | `leaf_streams::copies_of_a_stream_at_the_edge_go_on_when_it_is_back` |
+//! | 49 two links from one cluster | `edges::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
+//! | 50 only a real loop counts | [`several_remotes_of_a_cluster_are_no_loop`], `leafnodes::a_circle_of_leafnodes_is_noticed_and_opened` |
+//! | 51 JetStream on both sides | `leafnodes::streams_of_both_sides_stay_apart_and_are_asked_by_domain` |
+//! | 52 a queue group spread over a leaf cluster | `edges::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
+//!
+//! 33, 35 and 43 need replicated streams.
+
+use crate::leafnodes::{hub, spoke, wait_for_interest, wait_for_leafs};
+use crate::script::listening;
+use crate::servers::{Member, cluster, config};
+use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
+use support::certificates::Authority;
+use support::{Server, Wire, wait_until};
+
+#[test]
+fn one_name_is_enough_to_find_everybody() {
+    let at = support::reserved_address();
+    let first = config(&[], "", "").replacen(
+        "listen: \"127.0.0.1:-1\", routes",
+        &format!("listen: \"{at}\", routes"),
+        1,
+    );
+    let first = Member::start(&first);
+    let by_name = |_| {
+        Member::start(
+            &config(&[], "", "")
+                .replace("routes: []", &format!("routes: [\"nats://localhost:{}\"]", at.port())),
+        )
+    };
+    let others: Vec<Member> = (0..2).map(by_name).collect();
+    first.wait_for_peers(2);
+    others.iter().for_each(|member| member.wait_for_peers(2));
+}
+
+#[test]
+fn a_busy_server_does_not_take_late_logins_for_wrong_ones() {
+    let hash = "$2a$11$3kIDaCxw.Glsl1.u5nKa6eUnNDLV5HV9tIuUp7EHhMt6Nm9myW1aS";
+    let server =
+        Server::start(&format!("authorization {{ user: u, password: \"{hash}\", timeout: 2 }}"));
+    let connect = |_| {
+        let mut wire = server.connect();
+        wire.send("CONNECT {\"user\":\"u\",\"pass\":\"wrong\"}\r\n");
+        wire
+    };
+    let mut waiting: Vec<Wire> = (0..16).map(connect).collect();
+    for wire in &mut waiting {
+        let line = std::iter::from_fn(|| wire.try_line()).find(|line| line.starts_with("-ERR"));
+        assert_eq!(line.as_deref(), Some("-ERR 'Authorization Violation'"));
+    }
+}
+
+#[test]
+fn a_route_outlives_a_slow_client() {
+    let members = cluster(2, "pool_size: 1", "write_deadline: \"300ms\", max_pending: 2000000");
+    let (mut slow, mut quick) = (members[0].client(""), members[0].client(""));
+    slow.send("SUB load 1\r\n");
+    slow.sync();
+    quick.send("SUB quick 1\r\n");
+    quick.sync();
+    members[1].wait_for_interest("load", 1);
+    members[1].wait_for_interest("quick", 1);
+    let routes = members[1].monitor("/routez")["routes"][0]["rid"].clone();
+    let mut publisher = members[1].client("");
+    let message = format!("PUB load 50000\r\n{}\r\n", "x".repeat(50_000));
+    for _ in 0..600 {
+        publisher.send(&message);
+    }
+    publisher.send("PUB quick 1\r\nx\r\n");
+    assert_eq!(quick.message().0, "MSG quick 1 1");
+    members[0].wait_for_log("Slow Consumer");
+    assert_eq!(members[1].monitor("/routez")["routes"][0]["rid"], routes);
+    drop(slow);
+}
+
+#[test]
+fn renewed_certificates_reach_links_without_closing_them() {
+    let authority = Authority::new();
+    let issue = |name: &str| {
+        authority.issue(|params| {
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.subject_alt_names =
+                vec![SanType::IpAddress(std::net::Ipv4Addr::LOCALHOST.into())];
+            params.extended_key_usages =
+                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        })
+    };
+    let (cert, key) = authority.write("node", &issue("old"));
+    let tls =
+        format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {} }}", authority.ca_config());
+    let first = Member::start(&config(&[], &tls, ""));
+    let second_config = config(&[first.routes], &tls, "");
+    let second = Member::start(&second_config);
+    first.wait_for_peers(1);
+    // Under load `/varz` has counted the peer before `/routez` listed its connection.
+    let before = wait_until("a route", || first.monitor("/routez")["routes"][0]["rid"].as_u64());
+    authority.write("node", &issue("new"));
+    first.reload(&config(&[], &tls, "")).expect("a reload");
+    second.reload(&second_config).expect("a reload");
+    assert_eq!(first.monitor("/routez")["routes"][0]["rid"], before);
+    let third = Member::start(&config(&[first.routes], &tls, ""));
+    third.wait_for_peers(2);
+}
+
+#[test]
+fn a_group_behind_one_of_several_leafnodes_stays_reachable() {
+    let (hub, at) = hub("", "server_name: hub");
+    let edges = ["x", "y"].map(|name| spoke(at, "", &format!("server_name: {name}")));
+    let mut workers: Vec<Wire> = edges.iter().map(|edge| edge.client("")).collect();
+    for worker in &mut workers {
+        worker.send("SUB job q 1\r\n");
+        worker.sync();
+    }
+    wait_for_interest(&hub, "job", 2);
+    let [gone, stays] = edges;
+    drop(gone);
+    wait_for_interest(&hub, "job", 1);
+    let mut publisher = hub.client("");
+    publisher.send("PUB job 1\r\nx\r\n".repeat(10));
+    for _ in 0..10 {
+        assert_eq!(workers[1].message().0, "MSG job 1 1");
+    }
+    drop(stays);
+    wait_for_leafs(&hub, 0);
+}
+
+#[test]
+fn a_restart_in_a_chain_leaves_no_interest_and_loses_none() {
+    let (top, at) = hub("", "server_name: top");
+    let middle = |listen: &str| {
+        Server::start(&format!(
+            "server_name: middle\nhttp: \"127.0.0.1:-1\"\nleafnodes {{ listen: \"{listen}\", reconnect: \"50ms\", \
+             remotes: [{{ url: \"nats://{at}\" }}] }}"
+        ))
+    };
+    let first = middle("127.0.0.1:-1");
+    let listen = listening(&first, "leafnode");
+    let bottom = spoke(listen, "", "server_name: bottom");
+    let mut client = bottom.client("");
+    client.send("SUB stays 1\r\nSUB goes 2\r\n");
+    client.sync();
+    wait_for_interest(&top, "goes", 1);
+    drop(first);
+    wait_for_interest(&top, "stays", 0);
+    client.send("UNSUB 2\r\nSUB comes 3\r\n");
+    client.sync();
+    let _again = middle(&listen.to_string());
+    wait_for_interest(&top, "comes", 1);
+    wait_for_interest(&top, "stays", 1);
+    wait_for_interest(&top, "goes", 0);
+    top.client("").send("PUB stays 1\r\nx\r\n");
+    assert_eq!(client.message().0, "MSG stays 1 1");
+}
+
+#[test]
+fn several_remotes_of_a_cluster_are_no_loop() {
+    let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
+    let ats: Vec<String> =
+        hubs.iter().map(|hub| format!("\"nats://{}\"", listening(hub, "leafnode"))).collect();
+    let accounts = "accounts { A { users: [{ user: a, password: p }] }, B { users: [{ user: b, password: p }] } }\nno_auth_user: a";
+    let remotes = format!(
+        "{accounts}\nleafnodes {{ remotes: [{{ urls: [{0}], account: A }}, {{ urls: [{0}], account: B }}] }}",
+        ats.join(", ")
+    );
+    let named = |routes: &[std::net::SocketAddr]| {
+        Member::start(&config(routes, "", &remotes).replace("name: C,", "name: L,"))
+    };
+    let first = named(&[]);
+    let second = named(&[first.routes]);
+    first.wait_for_peers(1);
+    wait_until("all connections", || {
+        let count = |hub: &Member| hub.monitor("/leafz")["leafnodes"].as_u64().unwrap_or(0);
+        (hubs.iter().map(count).sum::<u64>() == 4).then_some(())
+    });
+    let mut client = second.client("");
+    client.expect_nothing();
+    for server in hubs.iter().chain([&first, &second]) {
+        let lines = server.log_lines();
+        assert!(!lines.iter().any(|line| line.contains("Loop detected")), "{lines:?}");
+    }
+}

@@ -1,0 +1,241 @@
+//! OIDC logins, against a provider that the test runs.
+
+use crate::extensions::{MONITOR, assert_invalid, jetstream, mqtt, user};
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
+use data_encoding::BASE64URL_NOPAD;
+use serde_json::{Value, json};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex};
+use support::realm::{Realm, now};
+use support::{Server, Wire, connect_line, wait_until};
+
+fn key(number: u8) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(&[number; 32]).expect("a key")
+}
+
+fn key_set(number: u8) -> String {
+    let x = BASE64URL_NOPAD.encode(key(number).public_key().as_ref());
+    json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": number.to_string(), "x": x}]})
+        .to_string()
+}
+
+/// Serves discovery and one key. It does not answer while its state is locked.
+pub struct Provider {
+    issuer: String,
+    /// The number of its key, and how often it was fetched.
+    state: Arc<Mutex<(u8, usize)>>,
+}
+
+impl Provider {
+    pub fn start() -> Provider {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let issuer = format!("http://{}", listener.local_addr().expect("an address"));
+        let provider = Provider { issuer: issuer.clone(), state: Arc::new(Mutex::new((1, 0))) };
+        let state = provider.state.clone();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let head: String = lines.take_while(|line| !line.is_empty()).collect();
+                let mut state = state.lock().expect("no panic");
+                let body = if head.starts_with("GET /keys ") {
+                    state.1 += 1;
+                    key_set(state.0)
+                } else {
+                    json!({"issuer": issuer, "jwks_uri": format!("{issuer}/keys")}).to_string()
+                };
+                // The server may have gone.
+                let _ = write!(stream, "HTTP/1.1 200 OK\r\n\r\n{body}");
+            }
+        });
+        provider
+    }
+
+    /// A token of `ann`, signed by that key, with these claims beside the usual ones.
+    pub fn token(&self, number: u8, more: &Value) -> String {
+        let mut claims =
+            json!({"iss": self.issuer, "aud": "nats", "sub": "ann", "exp": now() + 600});
+        more.as_object()
+            .into_iter()
+            .flatten()
+            .for_each(|(name, value)| claims[name] = value.clone());
+        let parts = [json!({"alg": "EdDSA", "kid": number.to_string()}), claims];
+        let signed =
+            parts.map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");
+        format!("{signed}.{}", BASE64URL_NOPAD.encode(key(number).sign(signed.as_bytes()).as_ref()))
+    }
+
+    pub fn block(&self, rest: &str) -> String {
+        format!("oidc {{ issuer: {:?}\naudience: nats\n{rest} }}", self.issuer)
+    }
+
+    fn config(&self, rest: &str) -> String {
+        format!(
+            "{MONITOR}system_account: SYS\naccounts {{ SYS {{}}, A {{ users: [{{ user: admin, password: admin }}] }}, \
+             B {{ default_permissions {{ publish: b }} }} }}\nauthorization {{ timeout: 30\n{} }}",
+            self.block(rest)
+        )
+    }
+}
+
+fn login(server: &Server, token: &str) -> Wire {
+    let mut wire = server.connect();
+    wire.reply_to_pings();
+    wire.send(connect_line(&format!(r#""auth_token":"{token}","user":"admin""#)));
+    wire
+}
+
+fn accepted(server: &Server, token: &str) -> Wire {
+    let mut wire = login(server, token);
+    assert_eq!(wire.until_pong(), [""; 0]);
+    wire
+}
+
+fn refused(server: &Server, token: &str) {
+    login(server, token).expect_error("Authorization Violation");
+}
+
+const RULES: &str = r#"rules: [
+    { match { groups: [ops, root], "realm.verified": true }, account: SYS }
+    { match { groups: dev }, account: A, permissions { publish: "user.{{sub}}.>" }, rate_limit { msgs: 50 } }
+    { match { groups: customers }, account: "{{tenant}}" }
+]"#;
+
+#[test]
+fn claims_choose_account_and_permissions_beside_configured_users() {
+    let provider = Provider::start();
+    let server = Server::start(&provider.config(RULES));
+    let token = |claims| provider.token(1, &claims);
+    let mut ann = accepted(&server, &token(json!({"groups": ["x", "dev"]})));
+    let mut admin = user(&server, "admin");
+    assert!(support::realm::reaches(&mut ann, &mut admin, "user.ann.a"));
+    assert!(!support::realm::reaches(&mut ann, &mut admin, "user.bob.a"));
+    let _ops = accepted(&server, &token(json!({"groups": "ops", "realm": {"verified": true}})));
+    let mut customer = accepted(&server, &token(json!({"groups": "customers", "tenant": "B"})));
+    customer.send("PUB c 0\r\n\r\n");
+    customer.expect_error("Permissions Violation for Publish to \"c\"");
+    let connz = server.monitor("/connz?auth=1");
+    let shown =
+        |at: usize| ["authorized_user", "account"].map(|key| connz["connections"][at][key].clone());
+    assert_eq!([0, 2, 3].map(shown), [["ann", "A"], ["ann", "SYS"], ["ann", "B"]]);
+    assert_eq!(connz["connections"][0]["rate_limit"]["user"]["msgs"], 50);
+    assert!(!connz.to_string().contains("eyJ"), "no token is shown");
+
+    for claims in [
+        json!({"groups": "ops"}),
+        json!({"groups": "customers", "tenant": "SYS"}),
+        json!({"groups": "customers", "tenant": "missing"}),
+        json!({"groups": "customers", "tenant": ["A", "B"]}),
+        json!({"groups": "dev", "sub": "a\r\nb"}),
+        json!({"groups": "dev", "aud": "other"}),
+        json!({"groups": "dev", "exp": now() - 1}),
+        json!({"groups": "dev", "iss": "https://other"}),
+    ] {
+        refused(&server, &token(claims));
+    }
+    let (good, other) = (token(json!({"groups": "dev"})), token(json!({})));
+    let signed = good.rsplit_once('.').expect("three parts").0;
+    refused(&server, &format!("{signed}.{}", other.rsplit('.').next().expect("a signature")));
+    refused(&server, &format!("{signed}."));
+    let oidc = &server.monitor("/varz")["oidc"];
+    assert_eq!([&oidc["keys"], &oidc["accepted"], &oidc["refused"]], [1, 3, 9]);
+    assert!(server.monitor_text("/metrics").contains("varz_oidc_refused{"));
+}
+
+#[test]
+fn a_provider_that_hangs_holds_up_only_logins_with_a_new_key() {
+    let provider = Provider::start();
+    let server = Server::start(&provider.config("rules: [{ account: A }]"));
+    accepted(&server, &provider.token(1, &json!({})));
+    let mut state = provider.state.lock().expect("no panic");
+    let mut rotated = login(&server, &provider.token(2, &json!({})));
+    let mut strangers: Vec<Wire> =
+        (10..40).map(|n| login(&server, &provider.token(n, &json!({})))).collect();
+    accepted(&server, &provider.token(1, &json!({})));
+    user(&server, "admin");
+    *state = (2, 0);
+    drop(state);
+    assert_eq!(rotated.until_pong(), [""; 0]);
+    strangers.iter_mut().for_each(|wire| wire.expect_error("Authorization Violation"));
+    assert!(provider.state.lock().expect("no panic").1 < 15, "logins share fetches");
+    refused(&server, &provider.token(1, &json!({})));
+}
+
+#[test]
+fn a_key_file_is_read_again_and_nobody_gets_in_without_a_token() {
+    let (provider, store) = (Provider::start(), tempfile::tempdir().expect("a directory"));
+    let file = store.path().join("keys.json");
+    std::fs::write(&file, key_set(1)).expect("a file");
+    let block = provider.block(&format!("jwks_file: {file:?}\nrefresh: \"1s\"\nrules: [{{}}]"));
+    let listener = "server_name: s\nmqtt { listen: \"127.0.0.1:-1\" }\n";
+    let server =
+        Server::start(&format!("{}{listener}authorization {{ {block} }}", jetstream(&store)));
+    mqtt(&server, "any", &provider.token(1, &json!({})));
+    refused(&server, "");
+    std::fs::write(&file, "damaged").expect("a file");
+    server.wait_for_log("Could not fetch OIDC keys");
+    accepted(&server, &provider.token(1, &json!({})));
+    std::fs::write(&file, key_set(2)).expect("a file");
+    let old = provider.token(1, &json!({}));
+    wait_until("the old key is gone", || {
+        login(&server, &old).line().starts_with("-ERR").then_some(())
+    });
+    assert_eq!(provider.state.lock().expect("no panic").1, 0);
+}
+
+#[test]
+fn a_connection_ends_with_its_token_and_follows_reloads() {
+    let provider = Provider::start();
+    let rule = |subject| {
+        provider.config(&format!("rules: [{{ permissions {{ subscribe: {subject} }} }}]"))
+    };
+    let server = Server::start(&rule("a"));
+    let mut lasting = accepted(&server, &provider.token(1, &json!({})));
+    lasting.send("SUB a 1\r\n");
+    server.reload(&rule("a")).expect("a reload");
+    lasting.expect_nothing();
+    server.reload(&rule("b")).expect("a reload");
+    lasting.expect_error("Permissions Violation for Subscription to \"a\" (sid \"1\")");
+    assert_eq!(provider.state.lock().expect("no panic").1, 1, "the keys stay cached");
+    let mut brief = accepted(&server, &provider.token(1, &json!({"exp": now() + 4})));
+    brief.expect_error("User Authentication Expired");
+    server.reload(&provider.config("rules: [{ match { sub: bob } }]")).expect("a reload");
+    lasting.expect_error("Authorization Violation");
+}
+
+#[test]
+fn an_authorization_service_is_asked_about_all_others() {
+    let (provider, issuer) = (Provider::start(), nkeys::KeyPair::new_account().public_key());
+    let server = Server::start(&format!(
+        "accounts {{ AUTH {{ users: [{{ user: admin, password: admin }}] }}, A {{}} }}\n\
+         authorization {{ timeout: 30\nauth_callout {{ issuer: {issuer}, account: AUTH, auth_users: [admin] }}\n{} }}",
+        provider.block("rules: [{ account: A }]")
+    ));
+    let mut service = user(&server, "admin");
+    service.send("SUB $SYS.REQ.USER.AUTH 2\r\n");
+    service.expect_nothing();
+    accepted(&server, &provider.token(1, &json!({})));
+    service.expect_nothing();
+    let mut stranger = server.connect();
+    stranger.send(connect_line(r#""auth_token":"of another kind""#));
+    assert!(service.message().0.contains("$SYS.REQ.USER.AUTH"));
+}
+
+#[test]
+fn mistakes_are_found_by_the_check() {
+    let valid = "issuer: \"https://id\", audience: a, rules: [{}]";
+    for (block, text) in [
+        ("issuer: \"https://id\", rules: [{}]".to_owned(), "requires an issuer and an audience"),
+        ("issuer: \"https://id\", audience: a".to_owned(), "requires rules"),
+        (format!("{valid}, jwks_url: \"http://id/keys\""), "over https only"),
+        (format!("{valid}, jwks_file: \"/dev/null\""), "not a key set"),
+        (valid.replace("[{}]", "[{ account: X }]"), "account \"X\" not found"),
+        (valid.replace("[{}]", "[{ permissions { publish: \"a.{{sub\" } }]"), "placeholder"),
+        (valid.replace("[{}]", "[{ mach { sub: ann } }]"), "unknown field \"mach\""),
+    ] {
+        assert_invalid(&format!("authorization {{ oidc {{ {block} }} }}"), text);
+    }
+    let with_operator =
+        format!("{}authorization {{ oidc {{ {valid} }} }}", Realm::new().memory(&[]));
+    assert_invalid(&with_operator, "operator mode");
+}

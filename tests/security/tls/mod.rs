@@ -1,0 +1,13 @@
+//! TLS for clients and monitoring, seen from the sockets.
+
+mod bad_input;
+mod client_certificates;
+mod handshake;
+mod load;
+mod monitoring;
+mod ocsp_cache;
+mod ocsp_peer;
+mod pre_connect;
+mod reload;
+mod stapling;
+mod start;

@@ -1,0 +1,433 @@
+//! Clients whose certificates' status is asked for (`ocsp_peer`).
+
+use eventloop::rustls::version::{TLS12, TLS13};
+use rcgen::{DnType, ExtendedKeyUsagePurpose};
+use std::io::Read;
+use support::Server;
+use support::certificates::{Authority, Pair, with_responder};
+use support::responder::{Known, Manner, Responder, Signer};
+use support::tls_wire::{Secure, Setup, open};
+
+/// An authority with a responder.
+pub struct Realm {
+    pub authority: Authority,
+    pub responder: Responder,
+}
+
+impl Realm {
+    pub fn new() -> Realm {
+        let authority = Authority::new();
+        let responder = Responder::start(Signer { key: authority.key(), certificate: None });
+        Realm { authority, responder }
+    }
+
+    /// The configuration of a server that checks its clients so.
+    pub fn config(&self, peer: &str, rest: &str) -> String {
+        let (files, ca) = (self.authority.server_config(), self.authority.ca_config());
+        format!(
+            "debug: true\nhttp: \"127.0.0.1:-1\"\n\
+             tls {{ {files}, {ca}, verify: true, timeout: 10, ocsp_peer: {peer} }}\n{rest}"
+        )
+    }
+
+    pub fn client(&self, name: &str, known: Known) -> Pair {
+        let pair = self.authority.issue(|params| {
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.distinguished_name.push(DnType::OrganizationName, "Testnats");
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+            with_responder(params, &self.responder.url());
+        });
+        self.responder.knows(&pair.serial(), known);
+        pair
+    }
+
+    pub fn setup(&self, pair: &Pair) -> Setup {
+        Setup::new(&self.authority).with_certificate(pair)
+    }
+
+    /// Connects; what the client hears if it is refused.
+    pub fn outcome(&self, server: &Server, pair: &Pair) -> Result<(), String> {
+        let client = Secure::try_client(server.address(), &self.setup(pair), "");
+        client.map(|_| ()).map_err(|e| e.to_string())
+    }
+}
+
+/// The alert that clients of the reference get as well.
+fn is_refused(outcome: Result<(), String>) -> bool {
+    outcome.is_err_and(|e| e.contains("BadCertificate"))
+}
+
+#[test]
+fn a_good_client_is_let_in_and_a_revoked_one_hears_why_not() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("true", ""));
+    let good = realm.client("good", Known::Good);
+    let revoked = realm.client("revoked", Known::Revoked);
+    for versions in [vec![&TLS13], vec![&TLS12]] {
+        let with = |pair: &Pair| Setup { versions: versions.clone(), ..realm.setup(pair) };
+        let mut client = Secure::client(server.address(), &with(&good));
+        client.send("SUB foo 1\r\nPUB foo 5\r\nhello\r\n");
+        client.expect("MSG foo 1 5\r\nhello\r\n");
+        let refused = Secure::try_client(server.address(), &with(&revoked), "");
+        assert!(is_refused(refused.map(|_| ()).map_err(|e| e.to_string())));
+    }
+    server.wait_for_log("TLS handshake error: client not OCSP valid");
+    server.wait_for_log("OCSP verify fail for [CN=revoked,O=Testnats] with CA status [revoked]");
+    server.wait_for_log("OCSP verify pass for [CN=good,O=Testnats]");
+    server.wait_for_log("Invalid OCSP response status: revoked");
+    assert_eq!(server.monitor("/varz")["tls_ocsp_peer_verify"], true);
+    assert_eq!(realm.responder.requested(), ["GET", "GET"]);
+}
+
+#[test]
+fn what_is_unknown_is_refused_unless_it_counts_as_good() {
+    let realm = Realm::new();
+    for (peer, admitted) in [
+        ("true", false),
+        ("{verify: true, unknown_is_good: true}", true),
+        ("{verify: true, warn_only: true}", true),
+        ("{verify: false}", true),
+        ("false", true),
+    ] {
+        let server = Server::start(&realm.config(peer, ""));
+        let unknown = realm.client("unknown", Known::Unknown);
+        let outcome = realm.outcome(&server, &unknown);
+        assert_eq!(outcome.is_ok(), admitted, "{peer}: {outcome:?}");
+    }
+}
+
+#[test]
+fn warnings_alone_keep_nobody_out() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("{verify: true, warn_only: true}", ""));
+    assert_eq!(realm.outcome(&server, &realm.client("a", Known::Revoked)), Ok(()));
+    server.wait_for_log("OCSP verify fail for [CN=a,O=Testnats] but WarnOnly is true so allowing");
+    for manner in [Manner::Http(500), Manner::Garbage, Manner::AboutAnother, Manner::Refusal(6)] {
+        realm.responder.responses(manner);
+        assert_eq!(realm.outcome(&server, &realm.client("b", Known::Good)), Ok(()));
+    }
+    realm.responder.responses(Manner::Proper);
+    realm.responder.holds(-7200, Some(-3600));
+    assert_eq!(realm.outcome(&server, &realm.client("c", Known::Good)), Ok(()));
+}
+
+#[test]
+fn without_a_usable_response_nobody_is_let_in() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("true", ""));
+    for (manner, line) in [
+        (
+            Manner::Http(500),
+            "failed: exhausted OCSP responders: bad OCSP responder http status: [500]",
+        ),
+        (Manner::Http(201), "bad OCSP responder http status: [201]"),
+        (Manner::Garbage, "Could not parse OCSP CA response for [CN=a,O=Testnats]: asn1: "),
+        (Manner::Refusal(6), "ocsp: error from server: unauthorized"),
+        (Manner::AboutAnother, "no response matching the supplied certificate"),
+    ] {
+        realm.responder.responses(manner);
+        assert!(is_refused(realm.outcome(&server, &realm.client("a", Known::Good))), "{line}");
+        server.wait_for_log(line);
+    }
+    realm.responder.responses(Manner::Proper);
+    // Too old, too early, and within the skew that clocks may have.
+    for (this, next, admitted) in [
+        (-7200, Some(-3600), false),
+        (600, Some(3600), false),
+        (-7200, Some(-5), true),
+        (10, Some(3600), true),
+    ] {
+        realm.responder.holds(this, next);
+        let outcome = realm.outcome(&server, &realm.client("b", Known::Good));
+        assert_eq!(outcome.is_ok(), admitted, "{this} {next:?}");
+    }
+    server.wait_for_log("New OCSP CA response obtained for [CN=b,O=Testnats] but not current");
+    server.wait_for_log("OCSP response not in effectivity window");
+}
+
+#[test]
+fn an_unreachable_responder_lets_in_whoever_was_never_revoked() {
+    let realm = Realm::new();
+    let peer = "{verify: true, allow_when_ca_unreachable: true, allowed_clockskew: 0}";
+    let server = Server::start(&realm.config(peer, "ocsp_cache {preserve_revoked: true}"));
+    let revoked = realm.client("revoked", Known::Revoked);
+    realm.responder.holds(-60, Some(1));
+    assert!(is_refused(realm.outcome(&server, &revoked)));
+    realm.responder.responses(Manner::Http(503));
+    assert_eq!(realm.outcome(&server, &realm.client("new", Known::Good)), Ok(()));
+    server.wait_for_log(
+        "Failed to obtain OCSP CA response for [CN=new,O=Testnats] but AllowWhenCAUnreachable set; \
+         no cached revocation so allowing",
+    );
+    // What is known of it does not hold any more, but it was revoked.
+    let refusal = "AllowWhenCAUnreachable set; cached revocation exists so rejecting";
+    support::wait_until("the revocation to be out of date", || {
+        assert!(is_refused(realm.outcome(&server, &revoked)));
+        server.log_lines().iter().any(|line| line.contains(refusal)).then_some(())
+    });
+}
+
+#[test]
+fn the_whole_chain_counts() {
+    let realm = Realm::new();
+    let url = realm.responder.url();
+    let server = Server::start(&realm.config("true", "ocsp_cache: false"));
+    let middle = realm.authority.below(|params| with_responder(params, &url));
+    let own = Responder::start(Signer { key: middle.key(), certificate: None });
+    let issued = middle.issue(|params| {
+        params.distinguished_name.push(DnType::CommonName, "leaf");
+        with_responder(params, &own.url());
+    });
+    own.knows(&issued.serial(), Known::Good);
+    let intermediate = Pair { chain: middle.pem(), key: String::new() };
+    let pair = Pair { chain: format!("{}{}", issued.chain, middle.pem()), key: issued.key };
+    for (known, admitted) in [(Known::Good, true), (Known::Revoked, false), (Known::Unknown, false)]
+    {
+        realm.responder.knows(&intermediate.serial(), known);
+        assert_eq!(realm.outcome(&server, &pair).is_ok(), admitted);
+    }
+    server.wait_for_log("Chain [0] has 2 OCSP eligible link(s)");
+    realm.responder.knows(&intermediate.serial(), Known::Good);
+    own.knows(&pair.serial(), Known::Revoked);
+    assert!(is_refused(realm.outcome(&server, &pair)));
+}
+
+#[test]
+fn a_chain_that_names_no_responder_is_good() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("true", ""));
+    assert_eq!(realm.outcome(&server, &realm.authority.client("plain")), Ok(()));
+    server.wait_for_log("Chain [0] has no OCSP eligible links, thus peer is valid");
+    let other = realm.authority.issue(|params| with_responder(params, "ldap://127.0.0.1/x"));
+    assert_eq!(realm.outcome(&server, &other), Ok(()));
+    assert!(realm.responder.requested().is_empty());
+    // The rules of the handshake itself still hold.
+    let nobody = Secure::try_client(server.address(), &Setup::new(&realm.authority), "");
+    assert!(nobody.is_err());
+    let stranger = Authority::new().client("stranger");
+    assert!(realm.outcome(&server, &stranger).is_err());
+}
+
+#[test]
+fn a_delegate_signs_for_the_issuer_if_it_was_made_one() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("true", "ocsp_cache: false"));
+    let client = realm.client("a", Known::Good);
+    let delegate = |authority: &Authority, usages: Vec<ExtendedKeyUsagePurpose>| {
+        let pair = authority.issue(|params| {
+            params.distinguished_name.push(DnType::CommonName, "responder");
+            params.extended_key_usages = usages;
+        });
+        let key = rcgen::KeyPair::from_pem(&pair.key).unwrap();
+        Signer { key, certificate: Some(pair.der().to_vec()) }
+    };
+    let signing = || vec![ExtendedKeyUsagePurpose::OcspSigning];
+    realm.responder.signs_as(delegate(&realm.authority, signing()));
+    assert_eq!(realm.outcome(&server, &client), Ok(()));
+    realm.responder.signs_as(delegate(&realm.authority, Vec::new()));
+    assert!(is_refused(realm.outcome(&server, &client)));
+    server.wait_for_log("Invalid OCSP response delegation: CN=a,O=Testnats");
+    let stranger = Authority::new();
+    realm.responder.signs_as(delegate(&stranger, signing()));
+    assert!(is_refused(realm.outcome(&server, &client)));
+    server.wait_for_log("bad OCSP signature: x509: ECDSA verification failure");
+    realm.responder.signs_as(Signer { key: stranger.key(), certificate: None });
+    assert!(is_refused(realm.outcome(&server, &client)));
+    let forged = Signer { key: stranger.key(), ..delegate(&realm.authority, signing()) };
+    realm.responder.signs_as(forged);
+    assert!(is_refused(realm.outcome(&server, &client)));
+    server.wait_for_log("bad signature on embedded certificate: x509: ECDSA verification failure");
+    let root = Some(realm.authority.der().to_vec());
+    realm.responder.signs_as(Signer { key: realm.authority.key(), certificate: root });
+    assert_eq!(realm.outcome(&server, &client), Ok(()));
+}
+
+#[test]
+fn a_response_without_an_end_holds_as_long_as_configured() {
+    let realm = Realm::new();
+    realm.responder.holds(-100, None);
+    for (ttl, admitted) in [("10", false), ("\"5m\"", true)] {
+        let peer = format!(
+            "{{verify: true, allowed_clockskew: 0, cache_ttl_when_next_update_unset: {ttl}}}"
+        );
+        let server = Server::start(&realm.config(&peer, ""));
+        let client = realm.client("a", Known::Good);
+        let before = realm.responder.requested().len();
+        for _ in 0..2 {
+            assert_eq!(realm.outcome(&server, &client).is_ok(), admitted, "{ttl}");
+        }
+        // What holds is kept, what does not is asked for again.
+        assert_eq!(realm.responder.requested().len() - before, if admitted { 1 } else { 2 });
+    }
+}
+
+#[test]
+fn a_responder_that_is_silent_keeps_nobody_else_waiting() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("{verify: true, ca_timeout: 30}", ""));
+    let waiting = realm.client("waiting", Known::Good);
+    let plain = realm.authority.client("plain");
+    realm.responder.responses(Manner::Silent);
+    std::thread::scope(|scope| {
+        // More than there are reactors, and than a few threads.
+        let held: Vec<_> =
+            (0..16).map(|_| scope.spawn(|| realm.outcome(&server, &waiting))).collect();
+        support::wait_until("all ask", || (realm.responder.requested().len() == 16).then_some(()));
+        for _ in 0..4 {
+            assert_eq!(realm.outcome(&server, &plain), Ok(()));
+        }
+        realm.responder.responses(Manner::Proper);
+        for client in held {
+            assert_eq!(client.join().unwrap(), Ok(()));
+        }
+    });
+}
+
+/// 200 connections with one certificate took all the threads on which handshakes wait.
+#[test]
+fn a_silent_responder_keeps_out_nobody_elses_clients() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("{verify: true, ca_timeout: 30}", ""));
+    let waiting = realm.client("waiting", Known::Good);
+    let plain = realm.authority.client("plain");
+    realm.responder.responses(Manner::Silent);
+    std::thread::scope(|scope| {
+        let held: Vec<_> =
+            (0..80).map(|_| scope.spawn(|| realm.outcome(&server, &waiting))).collect();
+        server.wait_for_log("too many wait for the responder");
+        assert_eq!(realm.outcome(&server, &plain), Ok(()));
+        realm.responder.responses(Manner::Proper);
+        let admitted = held.into_iter().filter_map(|client| client.join().unwrap().ok()).count();
+        assert!(admitted >= 16, "{admitted}");
+    });
+}
+
+#[test]
+fn a_handshake_that_waits_ends_in_time_and_with_the_server() {
+    let realm = Realm::new();
+    let config = realm.config("{verify: true, ca_timeout: 30}", "");
+    let client = realm.client("a", Known::Good);
+    realm.responder.responses(Manner::Silent);
+    let server = Server::start(&config.replace("timeout: 10", "timeout: 0.3"));
+    assert!(realm.outcome(&server, &client).is_err());
+    server.wait_for_log("TLS handshake timeout");
+    let mut server = Server::start(&config);
+    let before = realm.responder.requested().len();
+    std::thread::scope(|scope| {
+        let (address, setup) = (server.address(), realm.setup(&client));
+        let held = scope.spawn(move || Secure::try_client(address, &setup, "").is_err());
+        support::wait_until("it asks", || {
+            (realm.responder.requested().len() > before).then_some(())
+        });
+        server.signal("TERM");
+        assert_eq!(server.wait_for_exit().0, Some(0));
+        assert!(held.join().unwrap());
+    });
+    realm.responder.responses(Manner::Proper);
+}
+
+#[test]
+fn sessions_are_not_resumed_past_the_check() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("true", "ocsp_cache: false"));
+    let pair = realm.client("a", Known::Good);
+    let config = realm.setup(&pair).config();
+    let mut first = Secure::connect_with(server.address(), &config);
+    first.try_greet("").unwrap();
+    first.sync();
+    realm.responder.knows(&pair.serial(), Known::Revoked);
+    let mut again = Secure::connect_with(server.address(), &config);
+    assert!(again.try_greet("").is_err());
+    // Who is in stays in.
+    first.sync();
+}
+
+#[test]
+fn refusals_are_told_in_the_system_account() {
+    let realm = Realm::new();
+    let accounts = "accounts { SYS { users: [{user: sys, password: s}] }, A { users: [{user: a, \
+                    password: a}] } }\nsystem_account: SYS\n";
+    let server = Server::start(&realm.config("true", accounts));
+    let good = realm.client("good", Known::Good);
+    let options = "\"user\":\"sys\",\"pass\":\"s\"";
+    let mut system = Secure::try_client(server.address(), &realm.setup(&good), options).unwrap();
+    system.send("SUB $SYS.SERVER.*.OCSP.PEER.> 1\r\n");
+    system.sync();
+    let revoked = realm.client("revoked", Known::Revoked);
+    assert!(is_refused(realm.outcome(&server, &revoked)));
+    let mut event = |what: &str| -> serde_json::Value {
+        let mut line = system.line();
+        while line == "PING" {
+            line = system.line();
+        }
+        assert!(line.starts_with("MSG $SYS.SERVER.") && line.contains(what), "{line}");
+        serde_json::from_str(&system.line()).unwrap()
+    };
+    let link = event(".OCSP.PEER.LINK.INVALID 1 ");
+    assert_eq!(link["type"], "io.nats.server.advisory.v1.ocsp_peer_link_invalid");
+    assert_eq!(link["reason"], "Invalid OCSP response status: revoked");
+    assert_eq!(link["link"], link["peer"]);
+    assert!(link.get("kind").is_none());
+    let rejected = event(".OCSP.PEER.CONN.REJECT 1 ");
+    assert_eq!(rejected["type"], "io.nats.server.advisory.v1.ocsp_peer_reject");
+    assert_eq!(rejected["kind"], "Client");
+    assert_eq!(rejected["reason"], "client not OCSP valid");
+    assert_eq!(rejected["peer"]["subject"], "CN=revoked,O=Testnats");
+    let issuer = rejected["peer"]["issuer"].as_str().unwrap();
+    assert!(issuer.starts_with("CN=test authority "), "{issuer}");
+    let raw = data_encoding::BASE64.encode(&revoked.der());
+    assert_eq!(rejected["peer"]["raw"], raw);
+    assert_eq!(rejected["peer"]["fingerprint"].as_str().unwrap().len(), 44);
+    assert!(rejected["server"]["id"].is_string() && rejected["id"].is_string());
+}
+
+#[test]
+fn monitoring_asks_for_certificates_as_well() {
+    let realm = Realm::new();
+    let config = realm.config("true", "").replace("http:", "https:");
+    let server = Server::start(&config);
+    let line = server.wait_for_log("Starting https monitor on ");
+    let address = line.rsplit(' ').next().and_then(|a| a.parse().ok()).unwrap();
+    let get = |setup: &Setup| -> std::io::Result<String> {
+        let mut client = Secure::upgrade(open(address), setup)?;
+        client.send("GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let mut response = String::new();
+        client.stream.read_to_string(&mut response).map(|_| response)
+    };
+    let good = realm.client("good", Known::Good);
+    assert!(get(&realm.setup(&good)).unwrap().starts_with("HTTP/1.1 200 OK\r\n"));
+    assert!(get(&realm.setup(&realm.client("revoked", Known::Revoked))).is_err());
+    assert!(get(&Setup::new(&realm.authority)).is_err());
+    server.wait_for_log("client not OCSP valid");
+}
+
+#[test]
+fn the_check_needs_certificates_to_check() {
+    let realm = Realm::new();
+    let files = realm.authority.server_config();
+    let config = format!("listen: \"127.0.0.1:-1\"\ntls {{ {files}, ocsp_peer: true }}\n");
+    let (code, output) = Server::launch(Some(&config), &[]).wait_for_exit();
+    assert_eq!(code, Some(1));
+    let want =
+        "OCSP peer verification for client connections requires TLS verify (mTLS) to be enabled";
+    assert!(output.contains(want), "{output}");
+}
+
+#[test]
+fn the_check_comes_and_goes_with_a_reload() {
+    let realm = Realm::new();
+    let server = Server::start(&realm.config("false", ""));
+    let revoked = realm.client("revoked", Known::Revoked);
+    assert_eq!(realm.outcome(&server, &revoked), Ok(()));
+    assert!(server.monitor("/varz").get("tls_ocsp_peer_verify").is_none());
+    assert_eq!(server.reload(&realm.config("true", "")), Ok(()));
+    server.wait_for_log("OCSP peer cache online, type [local]");
+    assert!(is_refused(realm.outcome(&server, &revoked)));
+    assert_eq!(server.reload(&realm.config("{verify: true, warn_only: true}", "")), Ok(()));
+    assert_eq!(realm.outcome(&server, &revoked), Ok(()));
+    assert_eq!(server.reload(&realm.config("false", "")), Ok(()));
+    assert!(server.monitor("/varz").get("ocsp_peer_cache").is_none());
+    let requested = realm.responder.requested().len();
+    assert_eq!(realm.outcome(&server, &revoked), Ok(()));
+    assert_eq!(realm.responder.requested().len(), requested);
+}
