@@ -18,6 +18,7 @@ impl Shard {
         }
         self.schedule.clock_stepped(step);
         self.requests.clock_stepped(step);
-        step.shift(self.sync_at.iter_mut().chain(self.delayed.iter_mut().map(|late| &mut late.at)));
+        self.commits.clock_stepped(step);
+        self.replies.clock_stepped(step);
     }
 }

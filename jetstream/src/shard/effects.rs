@@ -1,8 +1,8 @@
 //! Carrying out the effects of streams and consumers.
 
 use super::assets::retention::Release;
-use super::commit::group_commit::Owner;
-use super::scheduler::job::Task;
+use super::scheduler::job::{Job, JobClass};
+use super::scheduler::run_queue::Runnable;
 use super::timers::Asset;
 use super::{ClientId, ConsumerEntry, Handover, Host, Level, Outgoing, Shard, Target};
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
@@ -82,19 +82,18 @@ impl Shard {
     /// Carries out a stream's pending effects.
     pub(super) fn pump_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
-        let (mut told, mut sent) = (0, 0);
-        while !entry.unaware.is_empty() && told < MAX_NOTIFIED_PER_TURN {
-            told += entry.notify_retention().unwrap_or(0) * COST_OF_REMOVAL;
+        let (mut cost, mut sent) = (0, 0);
+        while !entry.unaware.is_empty() && cost < MAX_NOTIFIED_PER_TURN {
+            cost += entry.notify_retention().unwrap_or(0) * COST_OF_REMOVAL;
         }
-        let (consumers, ready, waiting) =
-            (&mut entry.consumers, &mut self.ready, &mut entry.waiting);
+        let (consumers, ready, parked) = (&mut entry.consumers, &mut self.ready, &mut entry.parked);
         let visible = entry.stream.committed_sequence();
         let mut follow = FollowUp::default();
         // Consumers that may have effects of their own now.
         let mut touched: Vec<u64> = Vec::new();
         entry.is_cut_short = false;
         loop {
-            if told >= MAX_NOTIFIED_PER_TURN || sent >= MAX_SENT_PER_TURN {
+            if cost >= MAX_NOTIFIED_PER_TURN || sent >= MAX_SENT_PER_TURN {
                 entry.is_cut_short = true;
                 break;
             }
@@ -107,7 +106,7 @@ impl Shard {
                 let interest = Listeners { out, account: &entry.account };
                 let store = entry.stream.store();
                 let mut turn = Turn { store, interest: &interest, visible, now };
-                told += COST_OF_REMOVAL + c.consumer.deliveries_under_way();
+                cost += COST_OF_REMOVAL + c.consumer.deliveries_under_way();
                 let is_done = match &event.what {
                     EventKind::Removed => c.consumer.removed_many(&mut turn),
                     EventKind::Purged { filter, first } => {
@@ -129,15 +128,15 @@ impl Shard {
                 }
                 StreamEffect::Stored { sequence, subject } => {
                     entry.filters.matching(&subject, |consumer| {
-                        told += 1;
+                        cost += 1;
                         if let Some(c) = consumers.get_mut(&consumer) {
                             c.consumer.stored(sequence, &subject);
                             if c.consumer.is_ready() && !c.queued {
                                 c.queued = true;
                                 if sequence <= visible {
-                                    ready.push_back(consumer);
+                                    ready.push(Runnable::Consumer(consumer));
                                 } else {
-                                    waiting.push(consumer);
+                                    parked.push(Runnable::Consumer(consumer));
                                 }
                             }
                         }
@@ -147,15 +146,15 @@ impl Shard {
                     let store = entry.stream.store();
                     let interest = Listeners { out, account };
                     let mut turn = Turn { store, interest: &interest, visible, now };
-                    told += COST_OF_REMOVAL;
+                    cost += COST_OF_REMOVAL;
                     entry.filters.matching(&subject, |consumer| {
-                        told += COST_OF_REMOVAL;
+                        cost += COST_OF_REMOVAL;
                         if let Some(c) = consumers.get_mut(&consumer) {
                             c.consumer.removed(&mut turn, sequence, &subject);
                             touched.push(consumer);
                         }
                     });
-                    told += entry.refiltered.len();
+                    cost += entry.refiltered.len();
                     entry.refiltered.retain(|consumer| {
                         let Some(c) = consumers.get_mut(consumer) else { return false };
                         if !c.consumer.takes(&subject) {
@@ -220,18 +219,15 @@ impl Shard {
         self.schedule.arm(Asset::Stream(id), deadline);
         let is_behind = entry.stream.last_sequence() > entry.stream.committed_sequence();
         let must_commit = is_behind && entry.stream.write_error().is_none();
-        let held = entry.stream.pending_api_replies();
-        self.held = (self.held + held).saturating_sub(std::mem::replace(&mut entry.held, held));
+        self.replies.set_publish_acks(&mut entry.held, entry.stream.pending_acks());
         let replaces = entry.stream.has_rollup();
         let lags = entry.is_cut_short || entry.stream.has_more();
         for removal in entry.stream.take_removals() {
-            let account = &entry.account;
-            // No reply waits for this task.
-            self.last_id += 1;
-            let task = Task::new(move || drop(removal.run()));
-            self.tasks.push(account, Owner::LongWork(self.last_id), task);
+            // No reply waits for this job.
+            let job = Job::new(JobClass::Long, move || drop(removal.run()), |_, (), _, _| {});
+            self.jobs.push(&entry.account, job);
         }
-        work_counter::count(told + sent);
+        work_counter::count(cost + sent);
         let failed = follow.failed.map(|error| (entry.name.clone(), error));
         if must_commit {
             self.mark_dirty(id);
@@ -394,7 +390,7 @@ impl Shard {
         }
         self.schedule.arm(Asset::Consumer(id), entry.consumer.next_deadline());
         if entry.consumer.wants_write() {
-            self.hurried.push(id);
+            self.commits.hurry(id);
         }
         if let Some(unsent) = &mut entry.unsent {
             unsent.send_responses(out);
@@ -405,7 +401,7 @@ impl Shard {
         let needs_task = entry.consumer.needs_task();
         if entry.consumer.is_ready() && !entry.queued && !entry.awaits_quorum() {
             entry.queued = true;
-            self.ready.push_back(id);
+            self.ready.push(Runnable::Consumer(id));
         }
         if needs_task && stream.uncounted.insert(id) {
             self.lag(stream_id);
@@ -427,69 +423,56 @@ impl Shard {
         }
     }
 
-    /// Does a bounded amount of pending delivery work. To be called while [`Shard::has_work`].
+    /// Gives the work that is queued a turn each. To be called while [`Shard::has_work`].
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.debug_check();
         for served in 0..self.ready.len() {
             if served > 0 && out.is_turn_over() {
                 return;
             }
-            let Some(id) = self.ready.pop_front() else { return };
-            self.served += 1;
-            if self.snapshots.contains_key(&id) {
-                self.send_snapshot(id, now, out);
-                continue;
-            }
-            if !self.unfinished.is_empty()
-                && let Some(next) = self.unfinished.remove(&id)
-            {
-                self.run_step(next, now, out);
-                continue;
-            }
-            if self.gone_subjects.contains_key(&id) {
-                self.forget_subjects(id);
-                continue;
-            }
-            if !self.direct_gets.is_empty() && self.resume_direct(id, out) {
-                continue;
-            }
-            if self.busy > 0 && self.dispatch_waiting(id, now, out) {
-                if self.yields_to_replica(id) {
-                    return;
-                }
-                continue;
-            }
-            if let Some(stream) = self.streams.of_consumer_mut(id)
-                && let Some(entry) = stream.consumers.get_mut(&id)
-            {
-                if entry.unannounced || entry.handover == Handover::Created || entry.awaits_quorum()
-                {
-                    entry.queued = false;
-                    continue;
-                }
-                let has_slow_read = entry.consumer.has_slow_read();
-                if stream.is_busy() || !stream.stream.replica_status().is_consistent {
-                    stream.waiting.push(id);
-                    continue;
-                }
-                if has_slow_read {
-                    self.spawn_lookup(id);
-                    continue;
+            match self.ready.pop() {
+                None => return,
+                Some(Runnable::Consumer(id)) => self.run_consumer(id, now, out),
+                Some(Runnable::Snapshot(id)) => self.send_snapshot(id, now, out),
+                Some(Runnable::DirectGet(id, get)) => self.resume_direct(id, *get, out),
+                Some(Runnable::Step(next)) => self.run_step(next, now, out),
+                Some(Runnable::Stream(id)) if self.store_queue(id).is_none() => {}
+                Some(Runnable::Stream(id)) => {
+                    self.run_stream(id, now, out);
+                    if self.yields_to_replica(id) {
+                        return;
+                    }
                 }
             }
-            let mut waits_for = None;
-            self.with_consumer(id, now, out, |entry, turn| {
-                let is_replica = entry.consumer.is_replica();
-                let budget = if is_replica { Budget::REPLICATED } else { Budget::default() };
-                entry.consumer.deliver(turn, budget);
-                entry.queued = entry.consumer.awaits_commit();
-                waits_for = entry.queued.then_some(entry.stream);
-            });
-            if let Some(stream) = waits_for
-                && let Some(entry) = self.streams.get_mut(&stream)
-            {
-                entry.waiting.push(id);
-            }
+        }
+    }
+
+    /// Lets a consumer deliver within its budget, or parks it at its stream.
+    fn run_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+        let Some(stream) = self.streams.of_consumer_mut(id) else { return };
+        let Some(entry) = stream.consumers.get_mut(&id) else { return };
+        if entry.unannounced || entry.handover == Handover::Created || entry.awaits_quorum() {
+            entry.queued = false;
+            return;
+        }
+        let (stream_id, has_slow_read) = (entry.stream, entry.consumer.has_slow_read());
+        if stream.is_busy() || !stream.stream.replica_status().is_consistent {
+            return stream.parked.push(Runnable::Consumer(id));
+        }
+        if has_slow_read {
+            return self.spawn_lookup(id);
+        }
+        let waits = self.with_consumer(id, now, out, |entry, turn| {
+            let is_replica = entry.consumer.is_replica();
+            let budget = if is_replica { Budget::REPLICATED } else { Budget::default() };
+            entry.consumer.deliver(turn, budget);
+            entry.queued = entry.consumer.awaits_commit();
+            entry.queued
+        });
+        if waits == Some(true)
+            && let Some(stream) = self.streams.get_mut(&stream_id)
+        {
+            stream.parked.push(Runnable::Consumer(id));
         }
     }
 
@@ -518,9 +501,10 @@ impl Shard {
                 Asset::Snapshot(id) => self.tick_snapshot(id, now, out),
                 Asset::Restore(id) => self.tick_restore(id, now, out),
                 Asset::Consumer(id) => {
-                    let stream = self.streams.consumer(id).map_or(0, |entry| entry.stream);
-                    if !self.put_off(stream, |store_queue| store_queue.record_due(id)) {
-                        self.tick_consumer(id, now, out);
+                    let stream = self.streams.consumer(id).map(|entry| entry.stream);
+                    match stream.and_then(|stream| self.busy_queue(stream)) {
+                        Some(queue) => queue.record_due(id),
+                        None => self.tick_consumer(id, now, out),
                     }
                 }
             }

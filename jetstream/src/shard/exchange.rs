@@ -8,15 +8,15 @@
 //! continues; their parts come back the same way ([`Shard::gather`]). The driver must deliver the messages from one
 //! shard to another in order.
 
+use super::scheduler::job::Continuation;
 use super::{Host, Shard};
 use crate::api::subjects::Call;
 use crate::consumer::subjects::reset_consumer;
 use crate::util::time::Timestamp;
-use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Gatherings of one shard that the others work on at the same time. A part can be a page of stream infos.
 const MAX_ACTIVE: usize = 16;
@@ -77,7 +77,7 @@ pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     let (round, place) = (number / count as u64, number % count as u64);
     let sum = crc32c::crc32c_append(crc32c::crc32c(account.as_bytes()), stem.as_bytes());
     // Each round starts at another shard, or numbers in steps of ten could all get the same one.
-    let first = super::Random(u64::from(sum).wrapping_add(round << 32)).next() % count as u64;
+    let first = super::Random::new(u64::from(sum).wrapping_add(round << 32)).next() % count as u64;
     usize::try_from((first + place) % count as u64).unwrap_or(0)
 }
 
@@ -101,11 +101,8 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
     }
 }
 
-/// One shard's contribution to a gathering; the shard that asked knows the type.
-type Part = Box<dyn Any + Send>;
-type Query = Arc<dyn Fn(&mut Shard, Timestamp, &mut dyn Host) -> Part + Send + Sync>;
-type Continuation = Box<dyn FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send>;
-type Completion = Box<dyn FnOnce(&mut Shard, Vec<Part>, Timestamp, &mut dyn Host) + Send>;
+/// Adds a shard's part to the results of a gathering, which its completion shares.
+type Query = Arc<dyn Fn(&mut Shard, Timestamp, &mut dyn Host) + Send + Sync>;
 
 /// A message from one shard to another. The driver gives it to [`Shard::shard_message`] of the receiver.
 pub struct ShardMessage(Content);
@@ -113,8 +110,8 @@ pub struct ShardMessage(Content);
 enum Content {
     /// Shard `from` asks for a part of its gathering `number`.
     Query { from: usize, number: u64, query: Query },
-    /// The reply to that.
-    Part { number: u64, part: Part },
+    /// The receiver has added its part.
+    Part { number: u64 },
     /// Work that the receiver continues.
     Call(Continuation),
     /// The sender cannot store anything any more, and JetStream ends on all shards.
@@ -131,8 +128,9 @@ impl fmt::Debug for ShardMessage {
 struct Gathering {
     number: u64,
     query: Query,
-    parts: Vec<Part>,
-    completion: Completion,
+    /// The shards that have added their part.
+    parts: usize,
+    completion: Continuation,
     /// Memory of the request that waits for it.
     bytes: usize,
 }
@@ -183,13 +181,13 @@ impl Shard {
         self.debug_check();
         match message.0 {
             Content::Query { from, number, query } => {
-                let part = query(self, now, out);
-                self.exchange.outbox.push((from, ShardMessage(Content::Part { number, part })));
+                query(self, now, out);
+                self.exchange.outbox.push((from, ShardMessage(Content::Part { number })));
             }
-            Content::Part { number, part } => {
+            Content::Part { number } => {
                 let mut gatherings = self.exchange.gatherings.iter_mut();
                 if let Some(gathering) = gatherings.find(|found| found.number == number) {
-                    gathering.parts.push(part);
+                    gathering.parts += 1;
                 }
                 self.advance_gatherings(now, out);
             }
@@ -229,16 +227,22 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) {
+        let parts = Arc::new(Mutex::new(Vec::new()));
+        let gathered = parts.clone();
         let exchange = &mut self.exchange;
         exchange.last_number += 1;
         exchange.add_waiting(bytes);
         exchange.gatherings.push_back(Gathering {
             number: exchange.last_number,
-            query: Arc::new(move |engine, now, out| Box::new(query(engine, now, out))),
-            parts: Vec::new(),
-            completion: Box::new(move |engine, parts, now, out| {
-                let typed = |part: Part| part.downcast().ok().map(|part| *part);
-                completion(engine, parts.into_iter().filter_map(typed).collect(), now, out);
+            query: Arc::new(move |shard, now, out| {
+                let part = query(shard, now, out);
+                parts.lock().unwrap_or_else(PoisonError::into_inner).push(part);
+            }),
+            parts: 0,
+            completion: Box::new(move |shard, now, out| {
+                let parts =
+                    std::mem::take(&mut *gathered.lock().unwrap_or_else(PoisonError::into_inner));
+                completion(shard, parts, now, out);
             }),
             bytes,
         });
@@ -250,12 +254,12 @@ impl Shard {
         let ShardId { index: from, count, .. } = self.shard;
         loop {
             let exchange = &mut self.exchange;
-            if exchange.gatherings.front().is_some_and(|first| first.parts.len() == count)
+            if exchange.gatherings.front().is_some_and(|first| first.parts == count)
                 && let Some(complete) = exchange.gatherings.pop_front()
             {
                 exchange.active -= 1;
                 exchange.remove_waiting(complete.bytes);
-                (complete.completion)(self, complete.parts, now, out);
+                (complete.completion)(self, now, out);
                 continue;
             }
             let at = exchange.active;
@@ -267,9 +271,9 @@ impl Shard {
             let ask =
                 |to| (to, ShardMessage(Content::Query { from, number, query: query.clone() }));
             exchange.outbox.extend(self.shard.others().map(ask));
-            let own = query(self, now, out);
+            query(self, now, out);
             if let Some(next) = self.exchange.gatherings.get_mut(at) {
-                next.parts.push(own);
+                next.parts += 1;
             }
         }
     }

@@ -46,8 +46,12 @@ impl Shard {
             "every consumer belongs to one stream"
         );
         let busy = streams().filter(|entry| entry.store_queue.is_some()).count();
-        assert_eq!(self.busy, busy, "streams whose messages have to wait");
-        assert_eq!(self.held, streams().map(|entry| entry.held).sum::<usize>(), "held answers");
+        assert_eq!(self.backlog.queue_count(), busy as u64, "streams whose messages have to wait");
+        assert_eq!(
+            self.replies.publish_acks(),
+            streams().map(|entry| entry.held).sum::<usize>(),
+            "pending acknowledgements"
+        );
     }
 
     /// Checks the invariants in debug builds. The driver calls this after every call of the engine; the entries for

@@ -50,7 +50,6 @@ pub use api::info::StreamView;
 pub use assets::assignments::{Announcement, ReplyTo};
 pub use assets::delete::Closing;
 pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
-pub use commit::group_commit::Job;
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
 pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
 pub use monitor::{
@@ -58,6 +57,7 @@ pub use monitor::{
     StreamDetail, Totals, Unhealthy,
 };
 pub use recovery::open::{AccountOpener, OpenedAccount};
+pub use scheduler::job::Job;
 pub use settings::{Commit, Keys, Settings};
 pub use tracing::Trace;
 
@@ -69,20 +69,20 @@ use crate::consumer::{Consumer, FilterIndex};
 use crate::disk::{DiskJob, SharedDisk};
 use crate::store::RandomSource;
 use crate::store::error::StoreError;
-use crate::store::lease::StoreLease;
-use crate::stream::{DirectGet, Stream, SubscriptionId};
+use crate::stream::{Stream, SubscriptionId};
+use crate::util::random::Random;
 use crate::util::time::Timestamp;
 use accounts::account::Account;
 use accounts::usage::ServerUsage;
 use ahash::RandomState;
-use api::dispatch::Delayed;
 use api::overload::{Burst, Requests};
 use assets::create::Creation;
 use assets::update::SubjectChanges;
 use backup::restore::Restoring;
 use backup::snapshot::Snapshot;
 use catalog::Catalog;
-use commit::pending_replies::{PendingReply, Removal};
+use commit::group_commit::{GroupCommit, SyncState};
+use commit::pending_replies::{PendingReplies, PendingReply};
 use effects::ConsumerEvent;
 use entry::StreamEntries;
 use exchange::Exchange;
@@ -90,11 +90,11 @@ use recovery::files::{Files, Opened};
 use replica::consumer::Unsent;
 pub use replica::consumer::{DecodedState, TaskEvent};
 use replica::stream::ClusterOutbox;
-use scheduler::job::{LongWork, Maintenance, StoreQueue, Tasks, Waiting};
-use scheduler::run_queue::NextStep;
+use scheduler::job_queue::JobQueue;
+use scheduler::run_queue::{RunQueue, Runnable};
+use scheduler::store_queue::{Backlog, Input, StoreQueue};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::path::PathBuf;
 use std::sync::Arc;
 use thin_vec::ThinVec;
 use timers::Schedule;
@@ -129,18 +129,13 @@ pub(crate) struct StreamEntry {
     refiltered: BTreeSet<u64>,
     /// The subjects it is subscribed to.
     subjects: Arc<[String]>,
-    /// Something was stored that is not committed yet.
-    dirty: bool,
+    sync: SyncState,
     /// The current burst of messages.
     burst: Burst,
     /// Its store's maintenance is due, may take long, and has not started.
     awaits_maintenance: bool,
     /// Its maintenance was passed over because a task had the store.
     is_maintenance_overdue: bool,
-    /// A sync that answers wait for is under way.
-    syncing: bool,
-    /// A sync job is queued or running, whether or not answers wait for it.
-    has_sync_job: bool,
     /// The stream's creation is not durable yet.
     is_new: bool,
     /// Replies of the API that wait for a sync.
@@ -148,7 +143,7 @@ pub(crate) struct StreamEntry {
     /// The number of publish answers that wait for a sync.
     held: usize,
     /// Consumers and other work that wait for the stream: the next message is not durable yet, or a task has the store.
-    waiting: Vec<u64>,
+    parked: Vec<Runnable>,
     /// Its subscriptions for mirror and sources, by number.
     sources: BTreeMap<u64, SubscriptionId>,
     /// Its subscriptions for direct gets, with their targets.
@@ -250,62 +245,19 @@ pub struct Shard {
     random: Random,
     last_id: u64,
     schedule: Schedule,
-    /// Streams with data to commit, except those with a sync in progress.
-    dirty: Vec<u64>,
+    commits: GroupCommit,
+    replies: PendingReplies,
     snapshots: BTreeMap<u64, Snapshot>,
     /// See [`Shard::set_old_peers`].
     has_old_peers: bool,
     restores: BTreeMap<u64, Restoring>,
-    /// Stream syncs that no thread has taken yet.
-    jobs: VecDeque<Job>,
-    /// Consumers whose states are to be written at once, for acknowledgements to be confirmed.
-    hurried: Vec<u64>,
-    /// Consumer writes and snapshot reads that no thread has taken yet.
-    writes: VecDeque<Job>,
-    /// The number of those that are running.
-    writing: usize,
-    /// Streams and consumers that are being removed from the disk.
-    removals: ById<Removal>,
-    /// The jobs that remove directories. They have their own queue, so that neither syncs nor tasks wait behind thousands.
-    removal_jobs: Tasks,
-    /// Background tasks other than disk jobs, and what follows each.
-    tasks: Tasks,
-    long_work: ById<LongWork>,
-    /// Streams that commit a batch as soon as it is synced, with their stores.
-    committing: BTreeMap<u64, Arc<StoreLease>>,
-    /// Periodic maintenance of stores.
-    maintenance: Maintenance,
-    /// Work that is done in steps, by its id in `ready`.
-    unfinished: ById<NextStep>,
-    /// Replies to direct gets that are being sent, with their streams.
-    direct_gets: ById<(u64, DirectGet)>,
-    /// The subjects of deleted streams: account, subjects, and how many of the first ones are still indexed.
-    gone_subjects: ById<(String, Arc<[String]>, usize)>,
+    jobs: JobQueue,
+    backlog: Backlog,
     /// Streams whose files a task creates, by account and name.
     creations: BTreeMap<(String, String), Creation>,
-    /// Requests that wait for such a stream, or waited for one that is deleted now.
-    waiting_by_name: BTreeMap<(String, String), VecDeque<Waiting>>,
-    /// The number of streams whose messages may have to wait.
-    busy: usize,
-    /// Bytes of messages that wait for tasks.
-    waiting_bytes: usize,
-    /// Directories from which an entry was removed, each with its removal id. The next commit syncs them.
-    vacated: BTreeMap<PathBuf, u64>,
-    /// Replies that wait for the disk, of all streams.
-    held: usize,
-    /// The same for replies of the API.
-    pending_api_replies: usize,
-    /// Streams with acknowledged data that is not durable yet, and when to sync them.
-    unsynced: BTreeSet<u64>,
-    sync_at: Option<Timestamp>,
     /// The current bursts of requests.
     requests: Requests,
-    /// Delayed replies, in the order in which they are due.
-    delayed: VecDeque<Delayed>,
-    /// Consumers with something to deliver, snapshots with something to send, and other unfinished work.
-    ready: VecDeque<u64>,
-    /// How many have been taken from `ready`.
-    served: u64,
+    ready: RunQueue,
     /// How streams are opened at the start.
     parallel_for: ParallelFor,
     /// Assigned streams whose stores a task opens or closes, or (`Some`) has opened, by account and name.
@@ -319,37 +271,6 @@ pub struct Shard {
     api_errors: u64,
     /// Calls of [`Shard::debug_check`] since its last check.
     unchecked: Cell<usize>,
-}
-
-/// Randomness that need not be secret: ids, names, seeds. It comes from a seed, so that a run can
-/// be repeated (SplitMix64).
-#[derive(Clone, Debug)]
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// Letters and digits.
-    fn name(&mut self, len: usize) -> String {
-        const ALPHABET: &[u8; 62] =
-            b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let mut letter = || {
-            let at = usize::try_from(self.next() % ALPHABET.len() as u64).unwrap_or(0);
-            char::from(ALPHABET[at])
-        };
-        (0..len).map(|_| letter()).collect()
-    }
-
-    /// An id for an advisory.
-    fn id(&mut self) -> String {
-        self.name(22)
-    }
 }
 
 impl Shard {
@@ -371,7 +292,7 @@ impl Shard {
         let first = usize::from(settings.clustered.is_some());
         let count = first + count;
         let catalog = Shard::catalog(settings, count);
-        let mut seeds = Random(seed);
+        let mut seeds = Random::new(seed);
         let engine = |index| {
             let (shard, catalog) = (ShardId { index, count, first }, catalog.clone());
             let (settings, disk, secrets) = (settings.clone(), disk.clone(), secrets.clone());
@@ -405,39 +326,19 @@ impl Shard {
             accounts: BTreeMap::new(),
             accounts_changed: false,
             streams: StreamEntries::default(),
-            random: Random(seed),
+            random: Random::new(seed),
             last_id: 0,
             schedule: Schedule::default(),
-            dirty: Vec::new(),
             snapshots: BTreeMap::new(),
             has_old_peers: false,
             restores: BTreeMap::new(),
-            jobs: VecDeque::new(),
-            hurried: Vec::new(),
-            writes: VecDeque::new(),
-            writing: 0,
-            removals: ById::default(),
-            removal_jobs: Tasks::default(),
-            tasks: Tasks::default(),
-            committing: BTreeMap::new(),
-            maintenance: Maintenance::default(),
-            long_work: ById::default(),
-            unfinished: ById::default(),
-            direct_gets: ById::default(),
-            gone_subjects: ById::default(),
+            jobs: JobQueue::default(),
+            backlog: Backlog::default(),
+            commits: GroupCommit::default(),
+            replies: PendingReplies::default(),
             creations: BTreeMap::new(),
-            waiting_by_name: BTreeMap::new(),
-            busy: 0,
-            waiting_bytes: 0,
-            vacated: BTreeMap::new(),
-            held: 0,
-            pending_api_replies: 0,
-            unsynced: BTreeSet::new(),
-            sync_at: None,
             requests: Requests::default(),
-            delayed: VecDeque::new(),
-            ready: VecDeque::new(),
-            served: 0,
+            ready: RunQueue::default(),
             parallel_for: crate::util::parallel::in_turn(),
             opening: BTreeMap::new(),
             created_ahead: BTreeMap::new(),
@@ -513,7 +414,7 @@ impl Shard {
         if self.failed.is_some() {
             return;
         }
-        let message = if target == Target::Api && !self.waiting_by_name.is_empty() {
+        let message = if target == Target::Api && self.backlog.has_names() {
             let Some(message) = self.queue_by_name(account, message, requester) else {
                 return;
             };
@@ -521,10 +422,8 @@ impl Shard {
         } else {
             message
         };
-        if self.busy > 0
-            && let Some(stream) = self.busy_stream(target, account, &message.subject)
-        {
-            return self.keep_waiting(stream, target, account, message, requester);
+        if let Some(stream) = self.queued_stream(target, account, &message.subject) {
+            return self.queue_last(stream, Input::message(target, account, message, requester));
         }
         self.receive(target, account, message, requester, now, out);
     }
@@ -544,8 +443,7 @@ impl Shard {
             Target::Api => match self.consumer_to_reset(account, &message.subject) {
                 // Only the consumer's leader answers.
                 Some(id) if self.streams.consumer(id).is_some_and(|c| c.consumer.is_asleep()) => {}
-                Some(id) if self.counts_for_reset(id, account, &message) => {}
-                Some(id) => self.reset_consumer(id, &message, account, now, out),
+                Some(id) => self.reset_request(id, message, account, now, out),
                 None => self.api(account, &message, requester, now, out),
             },
             Target::DirectGet(id) => self.direct_get(id, &message, None, out),
@@ -577,9 +475,9 @@ impl Shard {
 
     /// When [`Shard::tick`] has something to do.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let delayed = self.delayed.front().map(|response| response.at);
+        let delayed = self.replies.deadline();
         let drops = self.drops_deadline();
-        [self.schedule.next(), self.sync_at, delayed, drops].into_iter().flatten().min()
+        [self.schedule.next(), self.commits.deadline(), delayed, drops].into_iter().flatten().min()
     }
 
     /// Stops the shard: notifies waiting clients, and closes the stores.
@@ -692,13 +590,8 @@ impl Shard {
 
     /// Marks a stream for the next commit.
     fn mark_dirty(&mut self, id: u64) {
-        if let Some(entry) = self.streams.get_mut(&id)
-            && !entry.dirty
-        {
-            entry.dirty = true;
-            if !entry.syncing {
-                self.dirty.push(id);
-            }
+        if let Some(entry) = self.streams.get_mut(&id) {
+            self.commits.mark_dirty(id, &mut entry.sync);
         }
     }
 

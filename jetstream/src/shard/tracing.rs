@@ -1,6 +1,7 @@
 //! Traced messages for streams. They wait for tasks like other messages, and their traces with them.
 
 use super::assets::update::inbound;
+use super::scheduler::store_queue::Input;
 use super::{Host, Incoming, Shard, StreamEntry, Target};
 use crate::stream::{Origin, Traced};
 use crate::util::time::Timestamp;
@@ -64,8 +65,8 @@ impl Shard {
             let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
             message.header = parser::headers::set_unique(&message.header, key, disabled).into();
         }
-        if self.busy_stream(target, "", &message.subject).is_some() {
-            self.keep_traced(id, message, trace, false);
+        if self.queued_stream(target, "", &message.subject).is_some() {
+            self.queue_last(id, Input::Traced { stream: id, message, trace });
         } else {
             self.publish_traced(id, message, trace, now, out);
         }
@@ -81,7 +82,7 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         if self.prefetches_for(id, &message) {
-            return self.keep_traced(id, message, trace, true);
+            return self.queue_first(id, Input::Traced { stream: id, message, trace });
         }
         let Some(entry) = self.streams.get_mut(&id) else { return };
         entry.stream.start_traced(inbound(message, Origin::Client), trace.only, now);

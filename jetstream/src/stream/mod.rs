@@ -314,7 +314,7 @@ impl Stream {
     }
 
     /// How many messages wait for [`committed`](Stream::committed).
-    pub fn pending_api_replies(&self) -> usize {
+    pub fn pending_acks(&self) -> usize {
         self.outbox.held()
     }
 

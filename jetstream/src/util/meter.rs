@@ -8,12 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A sum of bytes that threads share. A clone is the same meter.
 #[derive(Clone, Debug, Default)]
-pub struct Meter(Arc<AtomicU64>);
+pub struct Meter(Arc<Total>);
+
+/// On a cache line of its own, so that one shard's meter does not slow down another's.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Total(AtomicU64);
 
 impl Meter {
     /// The bytes of all charges.
     pub fn total(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.0.0.load(Ordering::Relaxed)
     }
 
     /// Counts `bytes` until the result is dropped.
@@ -36,7 +41,7 @@ impl Charge {
     pub fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
             // The addition wraps too, so this subtracts if the charge shrinks.
-            self.meter.0.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+            self.meter.0.0.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
             self.bytes = bytes;
         }
     }

@@ -4,14 +4,13 @@
 //! then answers. It serves other requests meanwhile.
 
 use super::dispatch::{
-    ApiResponse, ApiResult, PendingRequest, Request, respond, response_or_error,
+    ApiResponse, ApiResult, Body, PendingRequest, Request, respond, response_or_error,
 };
 use super::info::InfoOptions;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::limits::check_list_filter;
 use crate::api::requests::PageRequest;
 use crate::api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
-use crate::api::shapes;
 use crate::api::subjects::Call;
 use crate::config::StreamConfig;
 use crate::disk::hide_dir;
@@ -56,7 +55,7 @@ impl Shard {
             refusal.is_error &= self.is_enabled(request.account);
             return Some(refusal);
         }
-        let (waiting, account) = (PendingRequest::of(request), request.account.to_owned());
+        let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
             move |shard, _, _| shard.stream_sums(&account),
@@ -90,21 +89,19 @@ impl Shard {
     pub(crate) fn stream_names(
         &mut self,
         request: &Request<'_>,
+        body: Body<PageRequest>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<ApiResponse> {
         let call = Call::StreamNames;
-        let requested = self
-            .admit(request)
-            .and_then(|()| self.read_optional(request, &shapes::STREAM_NAMES_REQUEST, out))
-            .and_then(|requested: PageRequest| {
-                check_list_filter(&requested.subject).map(|()| requested)
-            });
+        let requested = self.admit(request).and_then(|()| body.get(request, out)).and_then(
+            |requested: PageRequest| check_list_filter(&requested.subject).map(|()| requested),
+        );
         let PageRequest { offset, subject } = match requested {
             Ok(requested) => requested,
             Err(error) => return Some(respond(&call, Err(error), StreamNames::default())),
         };
-        let (waiting, account) = (PendingRequest::of(request), request.account.to_owned());
+        let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
             move |shard, _, _| shard.streams_with(&account, &subject),
@@ -126,22 +123,20 @@ impl Shard {
     pub(crate) fn stream_list(
         &mut self,
         request: &Request<'_>,
+        body: Body<PageRequest>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<ApiResponse> {
-        let requested = self
-            .admit(request)
-            .and_then(|()| self.read_optional(request, &shapes::STREAM_LIST_REQUEST, out))
-            .and_then(|requested: PageRequest| {
-                check_list_filter(&requested.subject).map(|()| requested)
-            });
+        let requested = self.admit(request).and_then(|()| body.get(request, out)).and_then(
+            |requested: PageRequest| check_list_filter(&requested.subject).map(|()| requested),
+        );
         let PageRequest { offset, subject } = match requested {
             Ok(requested) => requested,
             Err(error) => {
                 return Some(respond(&Call::StreamList, Err(error), List::<()>::empty("streams")));
             }
         };
-        let (waiting, account) = (PendingRequest::of(request), request.account.to_owned());
+        let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
             move |shard, _, _| shard.streams_with(&account, &subject),
@@ -212,7 +207,7 @@ impl Shard {
             "Purge request for account {account} (streams: {count}, hasAccount: {has_account})"
         );
         out.log(Level::Info, &text);
-        let requester = PendingRequest::of(request);
+        let requester = PendingRequest::new(request);
         self.exchange.add_waiting(requester.bytes());
         let (account, origin) = (account.to_owned(), self.shard.index);
         let purge = Purge { account, requester, origin, outcome: Ok(()) };

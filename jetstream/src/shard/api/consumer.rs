@@ -1,32 +1,32 @@
 //! Requests about consumers.
 
-use super::dispatch::{ApiResponse, ApiResult, Request, check_level, respond, response_or_error};
+use super::dispatch::{
+    ApiResponse, ApiResult, Body, Request, check_level, respond, response_or_error,
+};
 use crate::api::decode::is_empty;
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::requests::{CreateConsumerRequest, PauseRequest, UnpinRequest};
+use crate::api::requests::{ConsumerAction, CreateConsumerRequest, PauseRequest, UnpinRequest};
 use crate::api::responses::{EmptyBody, Paused, Success};
 use crate::api::shapes;
-use crate::api::subjects::{Call, ConsumerCall};
+use crate::api::subjects::ConsumerCall;
 use crate::config::ConsumerConfig;
-use crate::consumer::Consumer;
 use crate::consumer::ConsumerInfo;
+use crate::consumer::Counted;
 use crate::consumer::config::request;
 use crate::consumer::config::validate::is_valid_group;
+use crate::consumer::reset::sequence_of;
 use crate::headers;
+use crate::shard::Incoming;
+use crate::shard::assets::assignments::not_created;
+use crate::shard::assets::consumers::ConsumerPlan;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::recovery::paths;
+use crate::shard::scheduler::job::Continuation;
+use crate::shard::scheduler::store_jobs::Cost;
+use crate::shard::scheduler::store_queue::size;
 use crate::shard::{Commit, Host, Level, Shard};
-use crate::store::error::StoreResult;
+use crate::store::Store;
 use crate::util::time::{DateTime, Timestamp};
-
-/// A consumer that was created or changed.
-struct Created {
-    /// What its reply waits for.
-    awaited: SyncTarget,
-    info: ConsumerInfo,
-    /// The stream's identity, for mirrors and sources.
-    identity: Option<String>,
-}
 
 impl Shard {
     /// The consumer of that name.
@@ -41,63 +41,213 @@ impl Shard {
         found.copied().ok_or_else(|| ErrorKind::ConsumerNotFound.into())
     }
 
+    /// Creates or updates a consumer.
     pub(crate) fn consumer_create(
         &mut self,
-        call: &Call<'_>,
-        stream: &str,
         request: &Request<'_>,
+        body: Body<CreateConsumerRequest>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<ApiResponse> {
-        match self.create_consumer_request(stream, request, now, out) {
-            Ok(Created { awaited, info, identity }) => {
-                let response = response_or_error(call, Ok(info)).once_durable(Some(awaited));
-                Some(match identity {
-                    Some(identity) => response.with_field(headers::STREAM_IDENTITY, &identity),
-                    None => response,
-                })
+        let checked = body.get(request, out).map_err(Some).and_then(|mut requested| {
+            self.admit(request)?;
+            request::check(request.subject, &requested.stream_name, &mut requested.config)?;
+            self.check_online(request.account, request.stream())?;
+            let stream = self.find_stream(request, request.stream())?;
+            let identity = self.check_identity(request, stream, &requested.config)?;
+            Ok((stream, identity, self.plan_requested_consumer(stream, &requested)?, requested))
+        });
+        match checked {
+            // Some malformed subjects get no reply.
+            Err(error) => Some(response_or_error::<()>(&request.call, Err(error?))),
+            Ok((stream, identity, ConsumerPlan::Create(config), requested)) => {
+                self.create_planned(request, stream, config, requested, identity, now, out)
             }
-            Err(error) => {
-                // Limits may have changed while a task created the files.
-                if let Some(Ok(mut made)) =
-                    request.background.take_result::<StoreResult<Consumer>>()
-                    && let Err(error) = made.delete(now)
-                {
-                    let text = format!("Could not remove consumer '{}': {error}", made.name());
-                    out.log(Level::Warn, &text);
-                }
-                Some(respond(call, Err(error?), EmptyBody {}))
-            }
+            Ok((stream, identity, ConsumerPlan::Update(id, config), requested)) => self
+                .update_planned(
+                    request,
+                    (stream, id),
+                    config,
+                    requested.action,
+                    identity,
+                    now,
+                    out,
+                ),
         }
     }
 
-    fn create_consumer_request(
+    #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
+    fn create_planned(
         &mut self,
-        stream: &str,
         request: &Request<'_>,
+        stream: u64,
+        config: ConsumerConfig,
+        requested: CreateConsumerRequest,
+        identity: Option<String>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Result<Created, Option<ApiError>> {
-        let mut requested: CreateConsumerRequest =
-            self.read(request, &shapes::CREATE_CONSUMER_REQUEST, out)?;
-        self.admit(request)?;
-        request::check(request.subject, &requested.stream_name, &mut requested.config)?;
-        self.check_online(request.account, stream)?;
-        let id = self.find_stream(request, stream)?;
-        let identity = self.check_identity(request, id, &requested.config)?;
-        let (id, is_new) = self.create_consumer(
+    ) -> Option<ApiResponse> {
+        let Some((name, cost, create)) = self.consumer_creator(stream, config, now) else {
+            return Some(response_or_error::<()>(&request.call, Err(self.stream_gone(request))));
+        };
+        self.serve_on_store(
             request,
-            id,
-            requested.config,
-            requested.action,
-            requested.pedantic,
+            stream,
+            cost,
+            create,
+            move |shard, request, made, now, out| {
+                let id = made.and_then(|mut made| {
+                    // Limits may have changed while a job created the files.
+                    if cost != Cost::Trivial
+                        && let Err(refusal) = shard
+                            .admit(request)
+                            .and_then(|()| shard.plan_requested_consumer(stream, &requested))
+                    {
+                        if let Ok(Err(error)) = made.as_mut().map(|made| made.delete(now)) {
+                            out.log(
+                                Level::Warn,
+                                &format!("Could not remove consumer '{name}': {error}"),
+                            );
+                        }
+                        return Err(refusal);
+                    }
+                    made.and_then(|made| shard.add_consumer(stream, made, now, out)).map_err(
+                        |error| {
+                            not_created(
+                                &format!("{} > {} > {name}", request.account, request.stream()),
+                                &error,
+                                out,
+                            )
+                        },
+                    )
+                });
+                Some(shard.consumer_response(request, id, SyncTarget::Creation, identity, now, out))
+            },
             now,
             out,
-        )?;
-        let awaited = if is_new { SyncTarget::Creation(id) } else { SyncTarget::Consumer(id) };
-        let info = self.consumer_info(id, true, now, out);
-        let created = info.map(|info| Created { awaited, info, identity });
-        created.ok_or_else(|| Some(ErrorKind::ConsumerNotFound.into()))
+        )
+    }
+
+    /// An update that changes the filters first counts the consumer's pending messages.
+    #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
+    fn update_planned(
+        &mut self,
+        request: &Request<'_>,
+        (stream, id): (u64, u64),
+        config: ConsumerConfig,
+        action: ConsumerAction,
+        identity: Option<String>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let count = self.streams.consumer(id).and_then(|it| it.consumer.count_of_update(&config));
+        let cost = self.cost_on(stream, count.is_some(), false);
+        let count = move |store: &mut dyn Store| count.map(|count| count.of(store));
+        self.serve_on_store(
+            request,
+            stream,
+            cost,
+            count,
+            move |shard, request, counted, now, out| {
+                let updated = counted.and_then(|counted| {
+                    shard.with_count(id, counted, |shard| {
+                        shard.update_consumer(id, config, action, now, out)
+                    })
+                });
+                Some(shard.consumer_response(
+                    request,
+                    updated.map(|()| id),
+                    SyncTarget::Consumer,
+                    identity,
+                    now,
+                    out,
+                ))
+            },
+            now,
+            out,
+        )
+    }
+
+    /// The info of a consumer that was created or updated, to be sent once that is durable. `identity`
+    /// is the stream's, for mirrors and sources.
+    fn consumer_response(
+        &mut self,
+        request: &Request<'_>,
+        id: ApiResult<u64>,
+        awaited: fn(u64) -> SyncTarget,
+        identity: Option<String>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> ApiResponse {
+        let awaited = id.as_ref().ok().copied().map(awaited);
+        let info = id.and_then(|id| {
+            Ok(self.consumer_info(id, true, now, out).ok_or(ErrorKind::ConsumerNotFound)?)
+        });
+        let response = response_or_error(&request.call, info).once_durable(awaited);
+        match identity.filter(|_| !response.is_error) {
+            Some(identity) => response.with_field(headers::STREAM_IDENTITY, &identity),
+            None => response,
+        }
+    }
+
+    /// Runs `change` while a consumer has a count that was made for it, which is valid only that long.
+    fn with_count<R>(
+        &mut self,
+        id: u64,
+        counted: Option<Counted>,
+        change: impl FnOnce(&mut Shard) -> R,
+    ) -> R {
+        let prepare = |shard: &mut Shard, counted| {
+            if let Some(entry) = shard.streams.consumer_mut(id) {
+                entry.consumer.prepare_count(counted);
+            }
+        };
+        prepare(self, counted);
+        let result = change(self);
+        prepare(self, None);
+        result
+    }
+
+    /// Resets a consumer. A job counts its pending messages first, if that takes long.
+    pub(crate) fn reset_request(
+        &mut self,
+        id: u64,
+        message: Incoming,
+        account: &str,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let slow = sequence_of(&message.payload).ok().and_then(|sequence| {
+            let entry = self.streams.consumer(id)?;
+            let (stream, count) = (entry.stream, entry.consumer.count_of_reset(sequence));
+            let time = sequence.and(entry.consumer.time_of_reset_check());
+            let entry = self.streams.get_mut(&stream).filter(|entry| !entry.is_busy())?;
+            let takes_long =
+                count.takes_long(entry.stream.store()) || (time.is_some() && entry.is_large());
+            takes_long.then_some((stream, count, time))
+        });
+        let Some((stream, count, time)) = slow else {
+            return self.reset_consumer(id, &message, account, now, out);
+        };
+        let prepare = move |store: &mut dyn Store| {
+            let counted = count.of(store);
+            // The reset repeats this lookup, and finds its block loaded.
+            if let Some(time) = time {
+                store.sequence_from_time(time);
+            }
+            counted
+        };
+        let (charge, account) = (self.backlog.charge(size(&message)), account.to_owned());
+        let done = move |shard: &mut Shard, counted, now, out: &mut dyn Host| {
+            let reset: Continuation = Box::new(move |shard, now, out| {
+                drop(charge);
+                shard.with_count(id, Some(counted), |shard| {
+                    shard.reset_consumer(id, &message, &account, now, out)
+                });
+            });
+            shard.resume_first(stream, reset, now, out);
+        };
+        self.spawn_on_store(stream, self.cost_by_size(stream), prepare, done);
     }
 
     /// The stream's identity, for a mirror or source that asks for a consumer. Fails if the request means another
@@ -118,17 +268,14 @@ impl Shard {
         }
     }
 
-    #[expect(clippy::too_many_arguments)] // The call is taken apart already.
     pub(crate) fn consumer_call(
         &mut self,
-        call: &Call<'_>,
-        stream: &str,
-        consumer: &str,
         what: ConsumerCall,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<ApiResponse> {
+        let (call, stream, consumer) = (&request.call, request.stream(), request.consumer());
         let is_silent = matches!(what, ConsumerCall::Pause | ConsumerCall::Unpin);
         if is_silent && self.is_offline(request.account, stream) {
             return None;
@@ -149,11 +296,8 @@ impl Shard {
                 }
             }
             ConsumerCall::Pause => {
-                let outcome = self.pause_request(stream, consumer, request, now, out);
-                let empty =
-                    Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 };
-                let changed = self.find_consumer(request, stream, consumer).ok();
-                respond(call, outcome, empty).once_durable(changed.map(SyncTarget::Consumer))
+                let shape = &shapes::CONSUMER_PAUSE_REQUEST;
+                return self.with_optional_body(request, shape, Shard::pause_request, now, out);
             }
             ConsumerCall::Unpin => {
                 let outcome = self.unpin_request(stream, consumer, request, now, out);
@@ -215,17 +359,28 @@ impl Shard {
 
     fn pause_request(
         &mut self,
-        stream: &str,
-        consumer: &str,
         request: &Request<'_>,
+        body: Body<PauseRequest>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let outcome =
+            body.get(request, out).and_then(|requested| self.pause(request, requested, now, out));
+        let empty = Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 };
+        let changed = self.find_consumer(request, request.stream(), request.consumer()).ok();
+        Some(respond(&request.call, outcome, empty).once_durable(changed.map(SyncTarget::Consumer)))
+    }
+
+    fn pause(
+        &mut self,
+        request: &Request<'_>,
+        requested: PauseRequest,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<Paused> {
-        let requested: PauseRequest =
-            self.read_optional(request, &shapes::CONSUMER_PAUSE_REQUEST, out)?;
         check_level(request)?;
         self.admit(request)?;
-        let id = self.find_consumer(request, stream, consumer)?;
+        let id = self.find_consumer(request, request.stream(), request.consumer())?;
         let paused = self.with_consumer(id, now, out, |entry, turn| {
             entry.consumer.pause(turn, requested.pause_until)?;
             let remaining = entry.consumer.pause_remaining(turn.now);

@@ -1,21 +1,28 @@
 //! Requests to the API: from the subject to the reply.
+//!
+//! Each request is handled once. A handler returns its response, or `None` if there is none or it is
+//! sent later. One that needs a job hands the rest of its work to [`Shard::with_body`] or
+//! [`Shard::serve_on_store`].
 
 use crate::api::decode::{Object, decode, looks_like_json};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
 use crate::api::limits::check_request_size;
 use crate::api::responses::{EmptyBody, Response};
+use crate::api::shapes;
 use crate::api::subjects::{Call, is_direct, is_for_cluster};
 use crate::headers;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
-use crate::shard::scheduler::job::{BackgroundWork, LONG_BODY, RequesterInfo, size};
-use crate::shard::{ClientId, Host, Incoming, Outgoing, Shard};
+use crate::shard::scheduler::job::{Continuation, JobClass};
+use crate::shard::scheduler::store_jobs::{Cost, Moment};
+use crate::shard::scheduler::store_queue::{Input, size};
+use crate::shard::{ClientId, Host, Incoming, Outgoing, Shard, Target};
+use crate::store::Store;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 /// The client that sent a request.
 pub trait Requester {
@@ -58,23 +65,22 @@ pub(crate) struct ApiResponse {
     pub is_error: bool,
     /// It is counted and audited.
     pub is_counted: bool,
-    /// It is sent after [`OFFLINE_DELAY`].
+    /// It is sent after half a second.
     pub is_delayed: bool,
     /// It is sent once this change is durable.
     pub awaits: Option<SyncTarget>,
 }
 
-/// How long a reply about an offline asset is delayed, because clients ask again at once.
-const OFFLINE_DELAY: Duration = Duration::from_millis(500);
-/// The most delayed replies; further ones are sent at once.
-const MAX_DELAYED: usize = 10_000;
+/// Request bodies longer than this are decoded by a job.
+pub(crate) const LONG_BODY: usize = 16 << 10;
 
-/// A delayed reply.
-pub(crate) struct Delayed {
-    pub at: Timestamp,
-    account: String,
-    reply: Bytes,
-    json: Vec<u8>,
+/// A client's info, recorded when its message arrived.
+pub(crate) struct RequesterInfo(pub serde_json::Value);
+
+impl Requester for RequesterInfo {
+    fn info(&self) -> serde_json::Value {
+        self.0.clone()
+    }
 }
 
 /// An API request and its context.
@@ -86,9 +92,52 @@ pub(crate) struct Request<'a> {
     /// The message of which subject, header and body are parts.
     pub message: &'a Incoming,
     pub requester: &'a dyn Requester,
-    /// The background work that the request has asked for, and its result.
-    pub background: BackgroundWork,
+    pub call: Call<'a>,
 }
+
+impl<'a> Request<'a> {
+    fn new(
+        account: &'a str,
+        subject: &'a str,
+        call: Call<'a>,
+        message: &'a Incoming,
+        requester: &'a dyn Requester,
+    ) -> Request<'a> {
+        let (header, body) = (&*message.header, &message.payload);
+        Request { account, subject, header, body, message, requester, call }
+    }
+
+    /// The stream that the subject names; empty if it names none.
+    pub fn stream(&self) -> &'a str {
+        match self.call {
+            Call::Stream { stream, .. }
+            | Call::ConsumerCreate { stream }
+            | Call::ConsumerDurableCreate { stream }
+            | Call::Consumer { stream, .. } => stream,
+            _ => "",
+        }
+    }
+
+    /// The same for the consumer.
+    pub fn consumer(&self) -> &'a str {
+        if let Call::Consumer { consumer, .. } = self.call { consumer } else { "" }
+    }
+}
+
+/// A decoded request body. Its handler decides when an error in it is reported, because the reference
+/// orders errors differently for each call.
+pub(crate) struct Body<T>(ApiResult<Reading<T>>);
+
+impl<T> Body<T> {
+    /// The value. Logs an error of strict decoding that the server ignores.
+    pub fn get(self, request: &Request<'_>, out: &mut dyn Host) -> ApiResult<T> {
+        self.0?.report(format_args!("{} > {}", request.account, request.subject), out)
+    }
+}
+
+/// The handler of a request with a body.
+type Handler<T> =
+    fn(&mut Shard, &Request<'_>, Body<T>, Timestamp, &mut dyn Host) -> Option<ApiResponse>;
 
 /// The approximate size of a waiting request's client info.
 const REQUESTER_BYTES: usize = 1 << 10;
@@ -101,7 +150,7 @@ pub(crate) struct PendingRequest {
 }
 
 impl PendingRequest {
-    pub fn of(request: &Request<'_>) -> PendingRequest {
+    pub fn new(request: &Request<'_>) -> PendingRequest {
         PendingRequest {
             account: request.account.to_owned(),
             message: request.message.clone(),
@@ -121,6 +170,24 @@ impl PendingRequest {
         out: &mut dyn Host,
     ) {
         engine.send_response(&self.account, &self.message, &self.requester, response, now, out);
+    }
+
+    /// Makes a continuation that runs the rest of a handler, and sends its response.
+    pub fn then(
+        self,
+        rest: impl FnOnce(&mut Shard, &Request<'_>, Timestamp, &mut dyn Host) -> Option<ApiResponse>
+        + Send
+        + 'static,
+    ) -> Continuation {
+        Box::new(move |shard, now, out| {
+            let subject = std::str::from_utf8(&self.message.subject).unwrap_or_default();
+            let Some(call) = Call::parse(subject) else { return };
+            let request =
+                Request::new(&self.account, subject, call, &self.message, &self.requester);
+            if let Some(response) = rest(shard, &request, now, out) {
+                self.respond(shard, response, now, out);
+            }
+        })
     }
 }
 
@@ -190,38 +257,120 @@ impl Shard {
     ) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         let Some(call) = self.call(account, subject) else { return };
-        if self.takes_request(account, &call, now) {
-            self.handle_request(account, message, requester, BackgroundWork::default(), now, out);
+        let request = Request::new(account, subject, call, message, requester);
+        if self.takes_request(account, &call, now)
+            && let Some(response) = self.respond(&request, now, out)
+        {
+            self.send_response(account, message, requester, response, now, out);
         }
     }
 
-    /// Answers a request, or starts the background task that it needs first.
-    pub(crate) fn handle_request(
+    /// Decodes a request's body and calls `handler`. A long body is decoded by a job; the request then
+    /// goes behind whatever waits for its stream.
+    pub(crate) fn with_body<T: DeserializeOwned + Send + 'static>(
         &mut self,
-        account: &str,
-        message: &Incoming,
-        requester: &dyn Requester,
-        background: BackgroundWork,
+        request: &Request<'_>,
+        shape: &'static Object,
+        handler: Handler<T>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) {
-        if let Some(id) = self.consumer_to_reset(account, &message.subject) {
-            self.take_prepared(id, &background);
-            self.reset_consumer(id, message, account, now, out);
-            return self.forget_prepared(id);
+    ) -> Option<ApiResponse> {
+        let (size, strict) = (check_request_size(request.body.len()), self.settings.strict);
+        if size.is_err() || request.body.len() <= LONG_BODY {
+            let body = Body(size.map(|()| Reading::of(request.body, shape, strict)));
+            return handler(self, request, body, now, out);
         }
-        let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
-        let Some(call) = self.call(account, subject) else { return };
-        let (header, body) = (&*message.header, &message.payload);
-        let request = Request { account, subject, header, body, message, requester, background };
-        let response = self.respond(&call, &request, now, out);
-        if request.background.is_requested() {
-            return self.defer_request(&request, message);
+        let (pending, bytes) = (PendingRequest::new(request), request.body.clone());
+        let charge = self.backlog.charge(pending.bytes());
+        let decode = move || Body(Ok(Reading::of(&bytes, shape, strict)));
+        self.spawn(JobClass::Long, request.account, decode, move |shard, body, now, out| {
+            let queued =
+                shard.queued_stream(Target::Api, &pending.account, &pending.message.subject);
+            let rest = pending.then(move |shard, request, now, out| {
+                drop(charge);
+                handler(shard, request, body, now, out)
+            });
+            match queued {
+                Some(stream) => shard.queue_last(stream, Input::Resume(rest)),
+                None => rest(shard, now, out),
+            }
+        });
+        None
+    }
+
+    /// Like [`Shard::with_body`], for a request whose body may be missing.
+    pub(crate) fn with_optional_body<T: DeserializeOwned + Default + Send + 'static>(
+        &mut self,
+        request: &Request<'_>,
+        shape: &'static Object,
+        handler: Handler<T>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        if looks_like_json(request.body) {
+            return self.with_body(request, shape, handler, now, out);
         }
-        self.spawn_drop(account, request.background);
-        if let Some(response) = response {
-            self.send_response(account, message, requester, response, now, out);
+        let body = Body(Ok(Reading { value: Ok(T::default()), passed_over: None }));
+        handler(self, request, body, now, out)
+    }
+
+    /// Runs `work` on a stream's store, and then `finish`: at once if that is [`Cost::Trivial`], and
+    /// otherwise in a job. No other input reaches the stream in between. `finish` gets an error if the
+    /// stream is gone by then, and the result of `work` is dropped.
+    #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
+    pub(crate) fn serve_on_store<T: Send + 'static>(
+        &mut self,
+        request: &Request<'_>,
+        id: u64,
+        cost: Cost,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        finish: impl FnOnce(
+            &mut Shard,
+            &Request<'_>,
+            ApiResult<T>,
+            Timestamp,
+            &mut dyn Host,
+        ) -> Option<ApiResponse>
+        + Send
+        + 'static,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let Some(entry) = self.streams.get_mut(&id) else {
+            return finish(self, request, Err(self.stream_gone(request)), now, out);
+        };
+        let is_busy = entry.is_busy();
+        if cost == Cost::Trivial && !is_busy {
+            let result = work(entry.stream.store());
+            return finish(self, request, Ok(result), now, out);
         }
+        let pending = PendingRequest::new(request);
+        let charge = self.backlog.charge(pending.bytes());
+        if is_busy {
+            let again = pending.then(move |shard, request, now, out| {
+                drop(charge);
+                shard.serve_on_store(request, id, cost, work, finish, now, out)
+            });
+            self.queue_first(id, Input::Resume(again));
+            return None;
+        }
+        let done = move |shard: &mut Shard, result: Option<T>, now, out: &mut dyn Host| {
+            let rest = pending.then(move |shard, request, now, out| {
+                drop(charge);
+                let result = result.filter(|_| shard.streams.get(&id).is_some());
+                let result = result.ok_or_else(|| shard.stream_gone(request));
+                finish(shard, request, result, now, out)
+            });
+            shard.resume_first(id, rest, now, out);
+        };
+        let job = self.store_job(id, cost.class(), Moment::AfterFirstRound, work, done);
+        self.queue_store_job(id, job);
+        None
+    }
+
+    /// The error for a request whose stream has gone while it waited, perhaps with its account.
+    pub(crate) fn stream_gone(&self, request: &Request<'_>) -> ApiError {
+        self.admit(request).err().unwrap_or_else(|| ErrorKind::StreamNotFound.into())
     }
 
     /// Sends, delays or holds the reply to a request, and counts it.
@@ -236,14 +385,9 @@ impl Shard {
     ) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         let replies_in = self.settings.replies_in(account).to_owned();
-        if api_response.is_delayed && self.delayed.len() < MAX_DELAYED {
-            self.delayed.push_back(Delayed {
-                at: now.saturating_add(OFFLINE_DELAY),
-                account: replies_in,
-                reply: message.reply.clone(),
-                json: api_response.json.clone(),
-            });
-        } else if !message.reply.is_empty() {
+        let is_delayed = api_response.is_delayed
+            && self.replies.delay(&replies_in, &message.reply, &api_response.json, now);
+        if !is_delayed && !message.reply.is_empty() {
             match api_response.awaits.and_then(|awaited| Some((awaited, Call::parse(subject)?))) {
                 Some((awaited, call)) => {
                     let (reply, json) = (message.reply.clone(), api_response.json.clone());
@@ -281,11 +425,7 @@ impl Shard {
 
     /// Sends a cluster's reply after half a second, so that a better one from another server arrives first.
     pub fn reply_later(&mut self, reply: &Bytes, json: Vec<u8>, now: Timestamp) {
-        if self.delayed.len() < MAX_DELAYED {
-            let account = self.settings.replies_in("").to_owned();
-            let at = now.saturating_add(OFFLINE_DELAY);
-            self.delayed.push_back(Delayed { at, account, reply: reply.clone(), json });
-        }
+        self.replies.delay(self.settings.replies_in(""), reply, &json, now);
     }
 
     /// Parses a request's subject in an account; `None` if the request gets no reply.
@@ -300,9 +440,7 @@ impl Shard {
 
     /// Sends the replies that were held back until now.
     pub(crate) fn send_delayed(&mut self, now: Timestamp, out: &mut dyn Host) {
-        while self.delayed.front().is_some_and(|response| response.at <= now)
-            && let Some(response) = self.delayed.pop_front()
-        {
+        while let Some(response) = self.replies.pop_due(now) {
             if !response.reply.is_empty() {
                 let message = Outgoing::plain(&response.reply, &response.json);
                 out.send(&response.account, ClientId::API, message);
@@ -326,11 +464,11 @@ impl Shard {
     /// The reply; `None` if there is none, or if it is sent later.
     fn respond(
         &mut self,
-        call: &Call<'_>,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<ApiResponse> {
+        let call = &request.call;
         match call {
             Call::AccountInfo => self.account_info_request(request, now, out),
             Call::AccountPurge { account } => {
@@ -344,17 +482,29 @@ impl Shard {
             Call::System => {
                 Some(respond(call, Err(ErrorKind::NotEnabledForAccount.into()), EmptyBody {}))
             }
-            Call::StreamNames => self.stream_names(request, now, out),
-            Call::StreamList => self.stream_list(request, now, out),
-            Call::Stream { stream, call: what } => {
-                self.stream_call(call, stream, *what, request, now, out)
-            }
-            Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } => {
-                self.consumer_create(call, stream, request, now, out)
-            }
-            Call::Consumer { stream, consumer, call: what } => {
-                self.consumer_call(call, stream, consumer, *what, request, now, out)
-            }
+            Call::StreamNames => self.with_optional_body(
+                request,
+                &shapes::STREAM_NAMES_REQUEST,
+                Shard::stream_names,
+                now,
+                out,
+            ),
+            Call::StreamList => self.with_optional_body(
+                request,
+                &shapes::STREAM_LIST_REQUEST,
+                Shard::stream_list,
+                now,
+                out,
+            ),
+            Call::Stream { call, .. } => self.stream_call(*call, request, now, out),
+            Call::ConsumerCreate { .. } | Call::ConsumerDurableCreate { .. } => self.with_body(
+                request,
+                &shapes::CREATE_CONSUMER_REQUEST,
+                Shard::consumer_create,
+                now,
+                out,
+            ),
+            Call::Consumer { call, .. } => self.consumer_call(*call, request, now, out),
         }
     }
 
@@ -386,12 +536,7 @@ impl Shard {
         out: &mut dyn Host,
     ) -> Result<T, ApiError> {
         check_request_size(body.len())?;
-        let read = Reading::of(body, shape, self.settings.strict);
-        if let Some(error) = read.passed_over {
-            let text = format!("Invalid JetStream request '{subject}': {error}");
-            out.log(crate::shard::Level::Warn, &text);
-        }
-        read.value.map_err(|text| ErrorKind::InvalidJson.with(text))
+        Reading::of(body, shape, self.settings.strict).report(subject, out)
     }
 
     /// Checks the API level that a request's header requires, and that its account may use JetStream.
@@ -404,55 +549,26 @@ impl Shard {
         }
         if self.is_enabled(account) { Ok(()) } else { Err(ErrorKind::NotEnabledForAccount.into()) }
     }
-
-    /// Decodes a request. A long one is decoded by a background task: this call then fails with an error that is never
-    /// sent, and the request is handled again when the task is done.
-    pub(crate) fn read<T: DeserializeOwned + Clone + Send + Sync + 'static>(
-        &self,
-        request: &Request<'_>,
-        shape: &'static Object,
-        out: &mut dyn Host,
-    ) -> Result<T, ApiError> {
-        check_request_size(request.body.len())?;
-        let strict = self.settings.strict;
-        let read = if request.body.len() <= LONG_BODY {
-            Reading::of(request.body, shape, strict)
-        } else {
-            let body = request.body.clone();
-            let read = request.background.read(move || Reading::of(&body, shape, strict));
-            read.ok_or(ErrorKind::InvalidJson)?
-        };
-        if let Some(error) = read.passed_over {
-            let text = format!(
-                "Invalid JetStream request '{} > {}': {error}",
-                request.account, request.subject
-            );
-            out.log(crate::shard::Level::Warn, &text);
-        }
-        read.value.map_err(|text| ErrorKind::InvalidJson.with(text))
-    }
-
-    /// Decodes a request whose body may be missing.
-    pub(crate) fn read_optional<T: DeserializeOwned + Default + Clone + Send + Sync + 'static>(
-        &self,
-        request: &Request<'_>,
-        shape: &'static Object,
-        out: &mut dyn Host,
-    ) -> Result<T, ApiError> {
-        if looks_like_json(request.body) {
-            self.read(request, shape, out)
-        } else {
-            Ok(T::default())
-        }
-    }
 }
 
-/// A decoded request body.
-#[derive(Clone)]
+/// The outcome of decoding.
 struct Reading<T> {
     value: Result<T, String>,
     /// The error of strict decoding, if the server ignores it.
     passed_over: Option<String>,
+}
+
+impl<T> Reading<T> {
+    /// The value. `request` names it in the warning about an error that the server ignores.
+    fn report(self, request: impl std::fmt::Display, out: &mut dyn Host) -> ApiResult<T> {
+        if let Some(error) = self.passed_over {
+            out.log(
+                crate::shard::Level::Warn,
+                &format!("Invalid JetStream request '{request}': {error}"),
+            );
+        }
+        self.value.map_err(|text| ErrorKind::InvalidJson.with(text))
+    }
 }
 
 impl<T: DeserializeOwned> Reading<T> {

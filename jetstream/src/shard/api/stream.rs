@@ -1,7 +1,7 @@
 //! Requests about streams.
 
 use super::dispatch::{
-    ApiResponse, ApiResult, PendingRequest, Request, respond, response_or_error,
+    ApiResponse, ApiResult, Body, PendingRequest, Request, respond, response_or_error,
 };
 use super::info::{InfoOptions, filter_of, page_of_subjects, subjects_of};
 use crate::api::decode::is_empty;
@@ -11,20 +11,22 @@ use crate::api::requests::{
 };
 use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, MessageGet, NAMES_LIMIT, Page, PagedStreamInfo,
-    Purged, Response, RestoreStarted, SUBJECTS_LIMIT, StoredMessageJson, Success,
+    Purged, Response, RestoreStarted, SUBJECTS_LIMIT, StoredMessageJson, StreamInfo, Success,
 };
 use crate::api::shapes;
 use crate::api::subjects::{Call, StreamCall};
+use crate::config::StreamConfig;
 use crate::headers;
 use crate::shard::assets::offline::{Listed, MixedPage, STREAM_CLOSED};
 use crate::shard::catalog::Scope;
 use crate::shard::commit::pending_replies::SyncTarget;
-use crate::shard::scheduler::job::Cost;
+use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{Host, Shard, StreamEntry};
+use crate::store::message::StoredMessage;
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{self, Store};
 use crate::stream::sourcing::StreamSourceInfo;
-use crate::stream::{GetRequest, PurgedStore};
+use crate::stream::{GetRequest, PurgedStore, Stream};
 use crate::types::{StreamSequence, StreamState};
 use crate::util::time::Timestamp;
 use data_encoding::BASE64;
@@ -38,174 +40,221 @@ fn deletion_response(deleted: ApiResult<Option<SyncTarget>>) -> ApiResponse {
         .once_durable(awaited)
 }
 
+/// The response to a message get. Only an error is counted and audited.
+fn get_response(found: ApiResult<Option<StoredMessage>>, no_headers: bool) -> Option<ApiResponse> {
+    let found = found.and_then(|found| Ok(found.ok_or(ErrorKind::NoMessageFound)?));
+    let outcome = found.map(|found| MessageGet {
+        message: Some(StoredMessageJson {
+            subject: String::from_utf8_lossy(found.subject()).into_owned(),
+            seq: found.sequence().get(),
+            hdrs: if no_headers { String::new() } else { BASE64.encode(found.header()) },
+            data: BASE64.encode(found.payload()),
+            time: found.timestamp(),
+        }),
+    });
+    let (call, is_counted) =
+        (Call::Stream { stream: "", call: StreamCall::MessageGet }, outcome.is_err());
+    Some(ApiResponse { is_counted, ..response_or_error(&call, outcome) })
+}
+
 impl Shard {
     /// The stream of that name in the request's account.
     pub(crate) fn find_stream(&self, request: &Request<'_>, name: &str) -> Result<u64, ApiError> {
         self.stream_id(request.account, name).ok_or_else(|| ErrorKind::StreamNotFound.into())
     }
 
-    /// The stream of that name in the account of the request.
-    fn named_stream(
-        &mut self,
-        request: &Request<'_>,
-        name: &str,
-    ) -> ApiResult<(u64, &mut StreamEntry)> {
-        let id = self.find_stream(request, name)?;
+    /// The stream that a request names.
+    fn named_stream(&mut self, request: &Request<'_>) -> ApiResult<(u64, &mut StreamEntry)> {
+        let id = self.find_stream(request, request.stream())?;
         let entry = self.streams.get_mut(&id);
         entry.map(|entry| (id, entry)).ok_or_else(|| ErrorKind::StreamNotFound.into())
     }
 
     pub(crate) fn stream_call(
         &mut self,
-        call: &Call<'_>,
-        name: &str,
-        what: StreamCall,
+        call: StreamCall,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<ApiResponse> {
-        Some(match what {
+        use shapes::*;
+        match call {
             StreamCall::Create => {
-                let created = self.create_request(name, request, now, out).transpose()?;
-                self.creation_response(created, now)
+                self.with_body(request, &STREAM_CONFIG_REQUEST, Shard::create_request, now, out)
             }
             StreamCall::Update => {
-                let outcome = self.update_request(name, request, now, out);
-                let awaited = self.stream_id(request.account, name).map(SyncTarget::Stream);
-                response_or_error(call, outcome).once_durable(awaited)
+                self.with_body(request, &STREAM_CONFIG_REQUEST, Shard::update_request, now, out)
             }
-            StreamCall::Info => {
-                let create =
-                    headers::value(request.header, headers::RESPONSE_TYPE) == Some(b"create");
-                let create =
-                    create.then_some(Call::Stream { stream: name, call: StreamCall::Create });
-                let call = create.as_ref().unwrap_or(call);
-                match self.info_request(call.response_type(), name, request, now, out) {
-                    Ok(json) => ApiResponse::new(json),
-                    Err(error) => {
-                        let empty: PagedStreamInfo<StreamSourceInfo> =
-                            PagedStreamInfo { page: Page::default(), info: None };
-                        respond(call, Err(error), empty)
-                    }
-                }
-            }
-            StreamCall::Delete => return self.delete_request(name, request, now, out),
-            StreamCall::Purge => {
-                let executed = self.purge_request(name, request, now, out);
-                let removed = self.removed_of(request, name, executed.is_ok());
-                let (outcome, late) = late_failure(executed);
-                let mut response = respond(call, outcome, Purged::default());
-                response.is_error &= !late;
-                response.once_durable(removed)
-            }
-            StreamCall::MessageGet if self.is_offline(request.account, name) => return None,
+            StreamCall::Info => self.with_optional_body(
+                request,
+                &STREAM_INFO_REQUEST,
+                Shard::info_request,
+                now,
+                out,
+            ),
+            StreamCall::Delete => self.delete_request(request.stream(), request, now, out),
+            StreamCall::Purge => self.with_optional_body(
+                request,
+                &STREAM_PURGE_REQUEST,
+                Shard::purge_request,
+                now,
+                out,
+            ),
+            StreamCall::MessageGet if self.is_offline(request.account, request.stream()) => None,
             StreamCall::MessageGet => {
-                let outcome = self.message_get(name, request, out);
-                let is_counted = outcome.is_err();
-                let mut response = response_or_error(call, outcome);
-                response.is_counted = is_counted;
-                response
+                self.with_body(request, &MSG_GET_REQUEST, Shard::message_get, now, out)
             }
             StreamCall::MessageDelete => {
-                let executed = self.message_delete(name, request, now, out);
-                let removed = self.removed_of(request, name, executed.is_ok());
-                let (outcome, late) = late_failure(executed);
-                let mut response = respond(call, outcome, Success::default());
-                response.is_error &= !late;
-                response.once_durable(removed)
+                self.with_body(request, &MSG_DELETE_REQUEST, Shard::message_delete, now, out)
             }
             StreamCall::PeerRemove
             | StreamCall::LeaderStepdown
             | StreamCall::CancelMove
             | StreamCall::PeerEvacuate => {
-                respond(call, Err(ErrorKind::ClusterRequired.into()), EmptyBody {})
+                Some(respond(&request.call, Err(ErrorKind::ClusterRequired.into()), EmptyBody {}))
             }
             StreamCall::Snapshot => {
-                let outcome = self.snapshot_request(name, request, now, out).transpose()?;
-                response_or_error(call, outcome)
+                self.with_body(request, &SNAPSHOT_REQUEST, Shard::snapshot_request, now, out)
             }
-            StreamCall::Restore => {
-                let outcome = self.restore_request(name, request, now, out);
-                respond(call, outcome, RestoreStarted::default())
+            StreamCall::Restore => self.with_body(
+                request,
+                &RESTORE_REQUEST,
+                |shard, request, body, now, out| {
+                    let outcome = shard.restore_request(request, body, now, out);
+                    Some(respond(&request.call, outcome, RestoreStarted::default()))
+                },
+                now,
+                out,
+            ),
+            StreamCall::ConsumerNames => self.with_optional_body(
+                request,
+                &CONSUMERS_REQUEST,
+                Shard::consumer_names,
+                now,
+                out,
+            ),
+            StreamCall::ConsumerList => {
+                self.with_optional_body(request, &CONSUMERS_REQUEST, Shard::consumer_list, now, out)
             }
-            StreamCall::ConsumerNames => self.consumer_names(call, name, request, out),
-            StreamCall::ConsumerList => self.consumer_list(call, name, request, now, out),
-        })
-    }
-
-    /// What the reply of a removal waits for, if something was removed.
-    fn removed_of(&self, request: &Request<'_>, name: &str, removed: bool) -> Option<SyncTarget> {
-        self.stream_id(request.account, name).filter(|_| removed).map(SyncTarget::Messages)
+        }
     }
 
     fn create_request(
         &mut self,
-        name: &str,
         request: &Request<'_>,
+        body: Body<StreamConfigRequest>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<Option<u64>> {
-        self.admit(request)?;
-        let requested: StreamConfigRequest =
-            self.read(request, &shapes::STREAM_CONFIG_REQUEST, out)?;
-        if requested.config.name != name {
-            return Err(ErrorKind::StreamMismatch.into());
-        }
-        if name.contains(['/', '\\']) {
-            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
-        }
-        self.create_stream(request, &requested.config, requested.pedantic, now, out)
+    ) -> Option<ApiResponse> {
+        let created = self.admit(request).and_then(|()| {
+            let (name, requested) = (request.stream(), body.get(request, out)?);
+            if requested.config.name != name {
+                return Err(ErrorKind::StreamMismatch.into());
+            }
+            if name.contains(['/', '\\']) {
+                return Err(ErrorKind::StreamNameContainsPathSeparators.into());
+            }
+            self.create_stream(request, &requested.config, requested.pedantic, now, out)
+        });
+        Some(self.creation_response(created.transpose()?, now))
     }
 
-    fn update_request(
-        &mut self,
-        name: &str,
+    fn check_update(
+        &self,
         request: &Request<'_>,
-        now: Timestamp,
+        body: Body<StreamConfigRequest>,
         out: &mut dyn Host,
-    ) -> ApiResult<impl serde::Serialize + use<>> {
+    ) -> ApiResult<(u64, StreamConfig)> {
         self.admit(request)?;
-        let requested: StreamConfigRequest =
-            self.read(request, &shapes::STREAM_CONFIG_REQUEST, out)?;
-        if requested.config.name != name {
+        let requested = body.get(request, out)?;
+        if requested.config.name != request.stream() {
             // Errors in the configuration itself are reported first.
             let planner = self.catalog.planner(request.account);
             let assignments = self.catalog.assignments();
             planner.validate(Scope::Server(&assignments), &requested.config, requested.pedantic)?;
             return Err(ErrorKind::StreamMismatch.into());
         }
-        let id = self.update_stream(request, &requested.config, requested.pedantic, now, out)?;
-        let shown = InfoOptions { versions: true, domain: true, ..InfoOptions::default() };
-        self.stream_info(id, shown, now).ok_or_else(|| ErrorKind::StreamNotFound.into())
+        self.plan_update(request.account, &requested.config, requested.pedantic)
     }
 
-    /// The JSON of the reply.
-    fn info_request(
+    fn update_request(
         &mut self,
-        kind: String,
-        name: &str,
         request: &Request<'_>,
+        body: Body<StreamConfigRequest>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<Vec<u8>> {
-        self.admit(request)?;
-        let requested: StreamInfoRequest =
-            self.read_optional(request, &shapes::STREAM_INFO_REQUEST, out)?;
-        self.check_online(request.account, name)?;
-        let id = self.find_stream(request, name)?;
-        let shown =
-            InfoOptions { versions: true, domain: true, cluster: true, ..InfoOptions::default() };
-        let Some(mut info) = self.stream_info(id, shown, now) else {
-            return Err(ErrorKind::StreamNotFound.into());
+    ) -> Option<ApiResponse> {
+        let (id, config) = match self.check_update(request, body, out) {
+            Ok(planned) => planned,
+            Err(error) => return Some(response_or_error::<()>(&request.call, Err(error))),
         };
-        let json = |page, info| {
+        let update =
+            move |store: &mut dyn Store| (config.clone(), store.update_config(config, now));
+        self.serve_on_store(
+            request,
+            id,
+            self.cost_of_change(id),
+            update,
+            move |shard, request, result, now, out| {
+                let outcome = result.and_then(|(config, updated)| {
+                    // Once the store has the configuration, it is too late to refuse it.
+                    shard.adopt_config(id, config, now, out);
+                    updated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
+                    let shown =
+                        InfoOptions { versions: true, domain: true, ..InfoOptions::default() };
+                    shard
+                        .stream_info(id, shown, now)
+                        .ok_or_else(|| ErrorKind::StreamNotFound.into())
+                });
+                Some(
+                    response_or_error(&request.call, outcome)
+                        .once_durable(Some(SyncTarget::Stream(id))),
+                )
+            },
+            now,
+            out,
+        )
+    }
+
+    fn info_request(
+        &mut self,
+        request: &Request<'_>,
+        body: Body<StreamInfoRequest>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let is_create = headers::value(request.header, headers::RESPONSE_TYPE) == Some(b"create");
+        let call = if is_create { StreamCall::Create } else { StreamCall::Info };
+        let call = Call::Stream { stream: "", call };
+        let response = move |json: ApiResult<Vec<u8>>| {
+            let empty: PagedStreamInfo<StreamSourceInfo> =
+                PagedStreamInfo { page: Page::default(), info: None };
+            Some(json.map_or_else(|error| respond(&call, Err(error), empty), ApiResponse::new))
+        };
+        let json = move |page, info: StreamInfo<StreamSourceInfo>| {
             let body = PagedStreamInfo { page, info: Some(info) };
-            Response { kind, error: None, body }.to_json()
+            Response { kind: call.response_type(), error: None, body }.to_json()
+        };
+        let found = self.admit(request).and_then(|()| {
+            let requested = body.get(request, out)?;
+            self.check_online(request.account, request.stream())?;
+            let id = self.find_stream(request, request.stream())?;
+            let shown = InfoOptions {
+                versions: true,
+                domain: true,
+                cluster: true,
+                ..InfoOptions::default()
+            };
+            Ok((id, requested, self.stream_info(id, shown, now).ok_or(ErrorKind::StreamNotFound)?))
+        });
+        let (id, requested, mut info) = match found {
+            Ok(found) => found,
+            Err(error) => return response(Err(error)),
         };
         if requested.subjects_filter.is_empty() && !requested.deleted_details {
-            return Ok(json(Page::default(), info));
+            return response(Ok(json(Page::default(), info)));
         }
-        self.on_store(request, id, move |store| {
+        let add_details = move |store: &mut dyn Store| {
             if requested.deleted_details {
                 let consumers = info.state.consumers;
                 info.state = StreamState { consumers, ..store.state() };
@@ -221,8 +270,19 @@ impl Shard {
                 page.offset = usize::try_from(requested.offset).unwrap_or(0);
                 info.state.subjects = page_of_subjects(part);
             }
+
             json(page, info)
-        })
+        };
+        let cost = self.cost_on(id, true, false);
+        self.serve_on_store(
+            request,
+            id,
+            cost,
+            add_details,
+            move |_, _, json, _, _| response(json),
+            now,
+            out,
+        )
     }
 
     /// Returns the reply, unless it is sent when the stream is gone.
@@ -246,7 +306,7 @@ impl Shard {
             Ok(id) => id,
             Err(error) => return Some(deletion_response(Err(error))),
         };
-        let requester = PendingRequest::of(request);
+        let requester = PendingRequest::new(request);
         let then = move |engine: &mut Shard, deleted, now, out: &mut dyn Host| {
             requester.respond(engine, deletion_response(deleted), now, out);
         };
@@ -254,23 +314,21 @@ impl Shard {
         None
     }
 
-    fn purge_request(
+    fn check_purge(
         &mut self,
-        name: &str,
         request: &Request<'_>,
-        now: Timestamp,
+        body: Body<PurgeRequest>,
         out: &mut dyn Host,
-    ) -> Result<Purged, Failure> {
+    ) -> Result<(u64, store::PurgeRequest), Failure> {
         self.admit(request)?;
-        let requested: PurgeRequest =
-            self.read_optional(request, &shapes::STREAM_PURGE_REQUEST, out)?;
+        let requested = body.get(request, out)?;
         if requested.sequence > 0 && requested.keep > 0 {
             return Err(Failure::Early(ErrorKind::BadRequest.into()));
         }
-        if self.is_offline(request.account, name) {
+        if self.is_offline(request.account, request.stream()) {
             return Err(Failure::Late(ErrorKind::StreamGeneral.with(STREAM_CLOSED)));
         }
-        let (id, entry) = self.named_stream(request, name)?;
+        let (id, entry) = self.named_stream(request)?;
         let config = entry.stream.config();
         let denied = config.sealed || config.deny_purge;
         let purge = store::PurgeRequest {
@@ -281,115 +339,208 @@ impl Shard {
         if let Err(error) = entry.stream.check_purge(&purge) {
             return Err(if denied { Failure::Early(error) } else { Failure::Late(error) });
         }
-        let requested = purge.clone();
-        let purged =
-            self.change_store(request, id, move |store| PurgedStore::of(store, &requested))?;
-        let (_, entry) = self.named_stream(request, name)?;
-        let purged = entry.stream.end_purge(purge, purged, now);
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
-        purged.map(|purged| Purged { success: true, purged }).map_err(Failure::Late)
+        Ok((id, purge))
     }
 
-    fn message_get(
+    fn purge_request(
         &mut self,
-        name: &str,
         request: &Request<'_>,
-        out: &mut dyn Host,
-    ) -> ApiResult<MessageGet> {
-        self.admit(request)?;
-        if is_empty(request.body) {
-            return Err(ErrorKind::BadRequest.into());
-        }
-        let requested: GetRequest = self.read(request, &shapes::MSG_GET_REQUEST, out)?;
-        // A contradictory request fails as such, whether or not the stream exists.
-        requested.check_single()?;
-        let (id, entry) = self.named_stream(request, name)?;
-        let no_headers = requested.no_headers;
-        let find = move |store: &mut dyn Store| requested.find(store);
-        // It is tried here, then in a short task, then in a long one.
-        let found = match request.background.take_result() {
-            Some(Some(found)) => Some(found),
-            Some(None) => {
-                self.on_store_at(Cost::Grows, request, id, move |store| Some(find(store)))?
-            }
-            None => match quickly(entry.stream.store(), &mut { ALLOWANCE }, &find) {
-                None => self.on_store_at(Cost::Waits, request, id, |store| briefly(store, find))?,
-                found => found,
-            },
-        };
-        let found = found.flatten().ok_or(ErrorKind::NoMessageFound)?;
-        let hdrs = if no_headers { String::new() } else { BASE64.encode(found.header()) };
-        Ok(MessageGet {
-            message: Some(StoredMessageJson {
-                subject: String::from_utf8_lossy(found.subject()).into_owned(),
-                seq: found.sequence().get(),
-                hdrs,
-                data: BASE64.encode(found.payload()),
-                time: found.timestamp(),
-            }),
-        })
-    }
-
-    fn message_delete(
-        &mut self,
-        name: &str,
-        request: &Request<'_>,
+        body: Body<PurgeRequest>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Result<Success, Failure> {
+    ) -> Option<ApiResponse> {
+        let (id, purge) = match self.check_purge(request, body, out) {
+            Ok(checked) => checked,
+            Err(failure) => return Some(failure.response::<Purged>(&request.call)),
+        };
+        let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
+        self.serve_on_store(
+            request,
+            id,
+            self.cost_of_change(id),
+            remove,
+            move |shard, request, result, now, out| {
+                Some(shard.end_removal(
+                    request,
+                    id,
+                    result,
+                    |stream, (purged, purge)| {
+                        stream
+                            .end_purge(purge, purged, now)
+                            .map(|purged| Purged { success: true, purged })
+                    },
+                    now,
+                    out,
+                ))
+            },
+            now,
+            out,
+        )
+    }
+
+    /// Has a stream account for what its store has removed. The response waits until that is durable.
+    fn end_removal<T, B: serde::Serialize + Default>(
+        &mut self,
+        request: &Request<'_>,
+        id: u64,
+        result: ApiResult<T>,
+        account: impl FnOnce(&mut Stream, T) -> ApiResult<B>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> ApiResponse {
+        let outcome = match (result, self.streams.get_mut(&id)) {
+            (Ok(removed), Some(entry)) => {
+                account(&mut entry.stream, removed).map_err(Failure::Late)
+            }
+            (Ok(_), None) => Err(Failure::Early(ErrorKind::StreamNotFound.into())),
+            (Err(error), _) => Err(Failure::Early(error)),
+        };
+        self.mark_dirty(id);
+        self.pump_stream(id, now, out);
+        match outcome {
+            Ok(body) => response_or_error(&request.call, Ok(body))
+                .once_durable(Some(SyncTarget::Messages(id))),
+            Err(failure) => failure.response::<B>(&request.call),
+        }
+    }
+
+    /// The lookup is tried here, then in a short job, then in a long one.
+    fn message_get(
+        &mut self,
+        request: &Request<'_>,
+        body: Body<GetRequest>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let checked = self.admit(request).and_then(|()| {
+            if is_empty(request.body) {
+                return Err(ErrorKind::BadRequest.into());
+            }
+            let requested = body.get(request, out)?;
+            // A contradictory request fails as such, whether or not the stream exists.
+            requested.check_single()?;
+            Ok((requested, self.named_stream(request)?))
+        });
+        let (get, (id, entry)) = match checked {
+            Ok(checked) => checked,
+            Err(error) => return get_response(Err(error), false),
+        };
+        let no_headers = get.no_headers;
+        if let Some(found) = quickly(entry.stream.store(), &mut { ALLOWANCE }, |it| get.find(it)) {
+            return get_response(Ok(found), no_headers);
+        }
+        let short = move |store: &mut dyn Store| briefly(store, |it| get.find(it)).ok_or(get);
+        self.serve_on_store(
+            request,
+            id,
+            Cost::Waits,
+            short,
+            move |shard, request, tried, now, out| match tried {
+                Ok(Ok(found)) => get_response(Ok(found), no_headers),
+                Ok(Err(get)) => {
+                    let long = move |store: &mut dyn Store| get.find(store);
+                    shard.serve_on_store(
+                        request,
+                        id,
+                        Cost::Grows,
+                        long,
+                        move |_, _, found, _, _| get_response(found, no_headers),
+                        now,
+                        out,
+                    )
+                }
+                Err(error) => get_response(Err(error), no_headers),
+            },
+            now,
+            out,
+        )
+    }
+
+    fn check_message_delete(
+        &mut self,
+        request: &Request<'_>,
+        body: Body<MessageDeleteRequest>,
+        out: &mut dyn Host,
+    ) -> Result<(u64, MessageDeleteRequest), Failure> {
         self.admit(request)?;
         if is_empty(request.body) {
             return Err(Failure::Early(ErrorKind::BadRequest.into()));
         }
-        let requested: MessageDeleteRequest =
-            self.read(request, &shapes::MSG_DELETE_REQUEST, out)?;
-        if self.is_offline(request.account, name) {
-            let closed = ErrorKind::StreamMsgDeleteFailed.with(STREAM_CLOSED);
-            return Err(Failure::Late(closed));
+        let requested = body.get(request, out)?;
+        if self.is_offline(request.account, request.stream()) {
+            return Err(Failure::Late(ErrorKind::StreamMsgDeleteFailed.with(STREAM_CLOSED)));
         }
-        let mut random = (self.secrets)();
-        let (id, entry) = self.named_stream(request, name)?;
+        let (id, entry) = self.named_stream(request)?;
         let config = entry.stream.config();
         let denied = config.sealed || config.deny_delete;
         if let Err(error) = entry.stream.check_delete() {
             return Err(if denied { Failure::Early(error) } else { Failure::Late(error) });
         }
-        let sequence = StreamSequence::new(requested.sequence);
-        let removed = self.change_store(request, id, move |store| match requested.no_erase {
+        Ok((id, requested))
+    }
+
+    fn message_delete(
+        &mut self,
+        request: &Request<'_>,
+        body: Body<MessageDeleteRequest>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let (id, requested) = match self.check_message_delete(request, body, out) {
+            Ok(checked) => checked,
+            Err(failure) => return Some(failure.response::<Success>(&request.call)),
+        };
+        let (sequence, mut random) = (StreamSequence::new(requested.sequence), (self.secrets)());
+        let remove = move |store: &mut dyn Store| match requested.no_erase {
             true => store.remove(sequence),
             false => store.erase(sequence, &mut *random),
-        })?;
-        let (_, entry) = self.named_stream(request, name)?;
-        let deleted = entry.stream.end_delete(sequence, removed, now);
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
-        deleted.map(|()| Success { success: true }).map_err(Failure::Late)
+        };
+        self.serve_on_store(
+            request,
+            id,
+            self.cost_of_change(id),
+            remove,
+            move |shard, request, result, now, out| {
+                Some(shard.end_removal(
+                    request,
+                    id,
+                    result,
+                    |stream, removed| {
+                        stream
+                            .end_delete(sequence, removed, now)
+                            .map(|()| Success { success: true })
+                    },
+                    now,
+                    out,
+                ))
+            },
+            now,
+            out,
+        )
     }
 
     fn consumer_names(
         &mut self,
-        call: &Call<'_>,
-        name: &str,
         request: &Request<'_>,
+        body: Body<PageRequest>,
+        _: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResponse {
-        let outcome = self.consumers_of(name, request, out).map(|(requested, all)| {
+    ) -> Option<ApiResponse> {
+        let outcome = self.consumers_of(request, body, out).map(|(requested, all)| {
             let (page, part) = Page::of(&all, requested.offset, NAMES_LIMIT);
             ConsumerNames { page, consumers: part.iter().map(|(name, _)| name.clone()).collect() }
         });
-        respond(call, outcome, ConsumerNames::default())
+        Some(respond(&request.call, outcome, ConsumerNames::default()))
     }
 
     fn consumer_list(
         &mut self,
-        call: &Call<'_>,
-        name: &str,
         request: &Request<'_>,
+        body: Body<PageRequest>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResponse {
-        let outcome = self.consumers_of(name, request, out).map(|(requested, all)| {
+    ) -> Option<ApiResponse> {
+        let outcome = self.consumers_of(request, body, out).map(|(requested, all)| {
             let MixedPage { mut page, mut online, missing, offline } =
                 MixedPage::of(all, requested.offset, LIST_LIMIT);
             let entries = online.iter().filter_map(|id| self.streams.consumer(*id));
@@ -399,19 +550,18 @@ impl Shard {
             let assets = BTreeMap::from([("consumers", infos.collect())]);
             List { page, assets, missing, offline }
         });
-        respond(call, outcome, List::empty("consumers"))
+        Some(respond(&request.call, outcome, List::empty("consumers")))
     }
 
     /// A stream's consumers by name, except those of mirrors and sources, each with its id or offline reason.
     fn consumers_of(
         &mut self,
-        name: &str,
         request: &Request<'_>,
+        body: Body<PageRequest>,
         out: &mut dyn Host,
     ) -> ApiResult<(PageRequest, Listed)> {
         self.admit(request)?;
-        let requested: PageRequest =
-            self.read_optional(request, &shapes::CONSUMERS_REQUEST, out)?;
+        let (name, requested) = (request.stream(), body.get(request, out)?);
         if let Some(all) = self.offline_consumers(request.account, name) {
             // Consumers that are offline only because of their stream are not shown.
             let with_reason = all.iter().filter_map(|(n, reason)| Some((n, reason.clone()?)));
@@ -440,10 +590,11 @@ impl From<ApiError> for Failure {
     }
 }
 
-fn late_failure<T>(executed: Result<T, Failure>) -> (ApiResult<T>, bool) {
-    match executed {
-        Ok(done) => (Ok(done), false),
-        Err(Failure::Early(error)) => (Err(error), false),
-        Err(Failure::Late(error)) => (Err(error), true),
+impl Failure {
+    /// The response, with an empty body of type `B`.
+    fn response<B: serde::Serialize + Default>(self, call: &Call<'_>) -> ApiResponse {
+        let is_error = matches!(self, Failure::Early(_));
+        let (Failure::Early(error) | Failure::Late(error)) = self;
+        ApiResponse { is_error, ..respond(call, Err(error), B::default()) }
     }
 }

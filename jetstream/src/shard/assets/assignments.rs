@@ -14,7 +14,7 @@ use crate::shard::api::info::InfoOptions;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::recovery::files::open_consumer;
 use crate::shard::recovery::paths;
-use crate::shard::scheduler::job::Phase;
+use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{Handover, Host, Level, Shard};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -51,7 +51,7 @@ pub enum Announcement {
 }
 
 /// Logs why a consumer was not created, and returns the error for its client.
-fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) -> ApiError {
+pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) -> ApiError {
     out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
     ErrorKind::ConsumerCreate.with("error creating store for consumer")
 }
@@ -213,12 +213,17 @@ impl Shard {
             self.adopt_config(id, config, now, out);
             return updated.map(|()| true).map_err(|error| ErrorKind::StreamUpdate.with(error));
         }
-        self.with_leased_store(id, update, move |engine, updated: StoreResult<()>, now, out| {
-            engine.adopt_config(id, config, now, out);
-            if let Some(entry) = engine.streams.get_mut(&id) {
-                entry.failed_update = updated.err();
-            }
-        });
+        self.spawn_on_store(
+            id,
+            self.cost_by_size(id),
+            update,
+            move |engine, updated: StoreResult<()>, now, out| {
+                engine.adopt_config(id, config, now, out);
+                if let Some(entry) = engine.streams.get_mut(&id) {
+                    entry.failed_update = updated.err();
+                }
+            },
+        );
         Ok(false)
     }
 
@@ -290,9 +295,14 @@ impl Shard {
                 let own = open_consumer(&directory, storage, &name, created, config)?;
                 found.start(store, own, &AlwaysInterested)
             };
-            self.with_leased_store(stream, create, move |engine, made, now, out| {
-                engine.add_created(stream, made, now, out);
-            });
+            self.spawn_on_store(
+                stream,
+                self.cost_by_size(stream),
+                create,
+                move |engine, made, now, out| {
+                    engine.add_created(stream, made, now, out);
+                },
+            );
             return Ok(None);
         }
         let open = || open_consumer(&directory, storage, name, created, config.clone());

@@ -1,7 +1,7 @@
 //! Creating, updating and deleting consumers, and handling clients' messages to them.
 
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::requests::ConsumerAction;
+use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::config::{ConsumerConfig, RetentionPolicy};
 use crate::consumer::config::{ConsumerLimits, admission};
 use crate::consumer::index::filters as filters_of;
@@ -13,12 +13,12 @@ use crate::consumer::{
 };
 use crate::disk::remove_dir_if_exists;
 use crate::headers;
-use crate::shard::api::dispatch::Request;
 use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::effects::Listeners;
 use crate::shard::recovery::files::{Files, has_files, open_consumer};
-use crate::shard::scheduler::job::Phase;
+use crate::shard::scheduler::store_jobs::Cost;
+use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{
     ClientId, ConsumerEntry, Delivery, Handover, Host, Incoming, Level, Shard, StreamEntry, Target,
@@ -45,6 +45,12 @@ pub(crate) fn unsubscribe(id: u64, account: &str, out: &mut dyn Host) {
         out.unsubscribe_all(target);
     }
     out.watch(account, None, id);
+}
+
+/// What a valid request for a consumer comes to, with its complete configuration.
+pub(crate) enum ConsumerPlan {
+    Create(ConsumerConfig),
+    Update(u64, ConsumerConfig),
 }
 
 /// The parts of a consumer other than its store.
@@ -135,41 +141,39 @@ impl Shard {
         }
     }
 
-    /// Creates or updates a consumer for a client's request. Returns its id, and whether it is new.
-    #[expect(clippy::too_many_arguments)] // The request is taken apart already.
-    pub(crate) fn create_consumer(
+    /// Completes a client's request for a consumer, and checks it against the stream and its limits.
+    pub(crate) fn plan_requested_consumer(
         &mut self,
-        request: &Request<'_>,
         stream_id: u64,
-        mut config: ConsumerConfig,
-        action: ConsumerAction,
-        pedantic: bool,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Result<(u64, bool), ApiError> {
-        let not_found = || ApiError::from(ErrorKind::StreamNotFound);
-        let random = self.random.next();
-        let entry = self.streams.get(&stream_id).ok_or_else(not_found)?;
-        let account = entry.account.clone();
-        let stream = entry.stream.config().clone();
-        let limits = self.consumer_limits(&account, stream.num_replicas);
+        requested: &CreateConsumerRequest,
+    ) -> Result<ConsumerPlan, ApiError> {
+        let name = admission::generated_name(self.random.next());
+        let entry = self.streams.get(&stream_id).ok_or(ErrorKind::StreamNotFound)?;
+        let (stream, mut config) = (entry.stream.config(), requested.config.clone());
+        let limits = self.consumer_limits(&entry.account, stream.num_replicas);
         let known = entry.consumer_ids.get(config.given_name()).copied();
         let known = known.filter(|_| !config.given_name().is_empty());
         let current = known.and_then(|id| self.streams.consumer(id));
         let current = current.map(|current| current.consumer.config());
-        let name = admission::generated_name(random);
-        complete_consumer(&mut config, current, &stream, &limits, &name, pedantic)?;
+        complete_consumer(&mut config, current, stream, &limits, &name, requested.pedantic)?;
         if let Some(id) = known {
-            self.count_for_update(request, stream_id, id, &config)?;
-            let updated = self.update_consumer(id, config, action, now, out);
-            self.forget_prepared(id);
-            return updated.map(|()| (id, false));
+            return Ok(ConsumerPlan::Update(id, config));
         }
-        if action == ConsumerAction::Update {
+        if requested.action == ConsumerAction::Update {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
         }
-        let others = self.consumer_configs(stream_id);
-        admission::check_new(&config, &stream, &limits, others)?;
+        admission::check_new(&config, stream, &limits, self.consumer_configs(stream_id))?;
+        Ok(ConsumerPlan::Create(config))
+    }
+
+    /// Returns the name of a new consumer, and the work that creates it with its files, and its cost.
+    pub(crate) fn consumer_creator(
+        &mut self,
+        stream_id: u64,
+        mut config: ConsumerConfig,
+        now: Timestamp,
+    ) -> Option<(String, Cost, impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>)>
+    {
         let mut name = config.given_name().to_owned();
         if name.is_empty() {
             name = admission::generated_name(self.random.next());
@@ -178,27 +182,19 @@ impl Shard {
         if config.name.is_empty() && config.is_durable() {
             config.name.clone_from(&name);
         }
-        let directory = self.consumer_directory(stream_id).ok_or_else(not_found)?;
-        let (storage, disk) = (stream.storage, self.disk.clone());
-        let found = self.new_consumer(stream_id, &name, created, now).ok_or_else(not_found)?;
+        let directory = self.consumer_directory(stream_id)?;
+        let (storage, disk) = (self.stream(stream_id)?.config().storage, self.disk.clone());
+        let found = self.new_consumer(stream_id, &name, created, now)?;
         let searches = Consumer::searches_at_start(&config);
         let cost = self.cost_on(stream_id, searches, has_files(storage, &config));
-        let made = self.on_store_at(cost, request, stream_id, move |store| {
+        Some((name, cost, move |store: &mut dyn Store| {
             // Remove the leftovers of an interrupted creation.
             let left = directory.path.join(&found.name);
             remove_dir_if_exists(disk.as_ref(), &left)
                 .map_err(|error| StoreError::Io(error.to_string()))?;
             let own = open_consumer(&directory, storage, &found.name, created, config)?;
             found.start(store, own, &AlwaysInterested)
-        })?;
-        let id = made.and_then(|made| self.add_consumer(stream_id, made, now, out));
-        let id = id.map_err(|error| {
-            let text =
-                format!("Error creating consumer '{account} > {} > {name}': {error}", stream.name);
-            out.log(Level::Error, &text);
-            ErrorKind::ConsumerCreate.with("error creating store for consumer")
-        })?;
-        Ok((id, true))
+        }))
     }
 
     /// The consumers of a stream with their configurations, by name.
@@ -212,7 +208,7 @@ impl Shard {
         })
     }
 
-    fn update_consumer(
+    pub(crate) fn update_consumer(
         &mut self,
         id: u64,
         mut config: ConsumerConfig,

@@ -16,11 +16,12 @@ use crate::shard::catalog::validate::Planned;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::recovery::open::OwnedFiles;
 use crate::shard::recovery::paths;
-use crate::shard::scheduler::job::Task;
+use crate::shard::scheduler::job::JobClass;
 use crate::shard::{Host, Level, Shard};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::stream::Action;
+use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -32,6 +33,7 @@ pub(crate) struct Creation {
     created: Timestamp,
     requester: PendingRequest,
     store: Arc<Mutex<PendingStore>>,
+    _charge: Charge,
 }
 
 /// A store that is created by the first thread that needs it.
@@ -77,19 +79,14 @@ impl Shard {
         }
         let create = Box::new(self.store_creator(account, &config, now, now));
         let store = Arc::new(Mutex::new(PendingStore { create: Some(create), result: None }));
-        let creation = Creation {
-            config,
-            created: now,
-            requester: PendingRequest::of(request),
-            store: store.clone(),
-        };
-        self.waiting_bytes += creation.requester.bytes();
+        let requester = PendingRequest::new(request);
+        let _charge = self.backlog.charge(requester.bytes());
+        let creation = Creation { config, created: now, requester, store: store.clone(), _charge };
         self.creations.insert(name.clone(), creation);
-        self.waiting_by_name.entry(name.clone()).or_default();
-        let task =
-            Task::new(move || _ = store.lock().unwrap_or_else(PoisonError::into_inner).get());
-        self.start_short_task(account, task, |engine, now, out| {
-            engine.end_creation(name, now, out)
+        self.backlog.block_name(name.clone(), Default::default());
+        let create = move || _ = store.lock().unwrap_or_else(PoisonError::into_inner).get();
+        self.spawn(JobClass::Short, account, create, |shard, (), now, out| {
+            shard.end_creation(name, now, out)
         });
         Ok(None)
     }
@@ -109,11 +106,11 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let Some(Creation { config, created, requester, store }) = self.creations.remove(&name)
+        let Some(Creation { config, created, requester, store, .. }) = self.creations.remove(&name)
         else {
             return;
         };
-        self.waiting_bytes = self.waiting_bytes.saturating_sub(requester.bytes());
+
         let store = store.lock().unwrap_or_else(PoisonError::into_inner).get().take();
         let store = store.unwrap_or(Err(StoreError::Closed));
         let added = self.add_new_stream(&name.0, config, created, store, false, now, out);

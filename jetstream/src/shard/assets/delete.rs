@@ -7,8 +7,8 @@ use crate::api::error::ErrorKind;
 use crate::consumer::Consumer;
 use crate::shard::api::dispatch::ApiResult;
 use crate::shard::commit::pending_replies::SyncTarget;
-use crate::shard::scheduler::job::{Phase, Task};
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
+use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{Host, Level, ParallelFor, Shard, StreamEntry};
 use crate::store::error::StoreError;
@@ -137,7 +137,7 @@ impl Shard {
         let is_large = entry.is_large();
         let deleted = entry.stream.start_delete(now);
         self.pump_stream(id, now, out);
-        let Some(entry) = self.take_stream(id, out) else { return Ok(None) };
+        let Some(entry) = self.take_stream(id, now, out) else { return Ok(None) };
         self.release(entry.responses, None, out);
         if is_large {
             self.spawn_free(&entry.account, entry.stream);
@@ -150,20 +150,19 @@ impl Shard {
     }
 
     /// Takes a stream that has no consumers out of the engine, and frees its name and subjects.
-    fn take_stream(&mut self, id: u64, out: &mut dyn Host) -> Option<StreamEntry> {
+    fn take_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) -> Option<StreamEntry> {
         self.leave_stream(id, out);
         let mut entry = self.streams.remove(&id)?;
-        self.forget_waiting(&mut entry);
+        self.ready.wake(&mut entry.parked);
+        entry.store_queue = None;
         self.schedule.forget(Asset::Stream(id));
-        self.held = self.held.saturating_sub(entry.held);
+        self.replies.set_publish_acks(&mut entry.held, 0);
         self.catalog.assignments().unassign(&entry.account, &entry.name);
         if let Some(state) = self.accounts.get_mut(&entry.account) {
             state.streams.remove(&entry.name);
             self.accounts_changed |= state.streams.is_empty();
         }
-        let count = entry.subjects.len();
-        self.gone_subjects.insert(id, (entry.account.clone(), entry.subjects.clone(), count));
-        self.forget_subjects(id);
+        self.forget_subjects(id, &entry, now, out);
         Some(entry)
     }
 
@@ -199,11 +198,7 @@ impl Shard {
         };
         let close = move |engine: &mut Shard, closing: Closing, now, _: &mut dyn Host| {
             let parallel_for = engine.parallel_for();
-            engine.start_closing(
-                &account,
-                &name,
-                Task::new(move || closing.run(&parallel_for, now)),
-            );
+            engine.start_closing(&account, &name, move || closing.run(&parallel_for, now));
         };
         self.in_steps(part, close, now, out);
     }
@@ -221,7 +216,6 @@ impl Shard {
             let Some(consumer) = self.first_consumer(id) else { break };
             self.with_consumer(consumer, now, out, |entry, _| entry.consumer.announce_shutdown());
             if let Some(entry) = self.take_consumer(consumer, out) {
-                self.drop_held(entry.responses);
                 closing.assets.push(Mutex::new(Stopped::Consumer(Box::new(entry.consumer))));
             }
         }
@@ -229,8 +223,8 @@ impl Shard {
             return false;
         }
         self.abort_snapshots_of(id, now, out);
-        let Some(mut entry) = self.take_stream(id, out) else { return true };
-        self.drop_held(entry.responses);
+        let Some(mut entry) = self.take_stream(id, now, out) else { return true };
+
         closing.assets.append(&mut entry.closing.assets);
         let bytes = i64::try_from(entry.stream.state().bytes).unwrap_or(i64::MAX);
         let config = entry.stream.config();

@@ -5,7 +5,7 @@
 use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
-use crate::shard::scheduler::job::Cost;
+use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{Host, Level, Shard, StreamEntry};
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
@@ -166,23 +166,29 @@ impl Shard {
             Release::Preparation(Preparation::Sync) => self.spawn_prepare_removal(id),
             Release::Preparation(Preparation::Load(sequence)) => {
                 let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));
-                self.with_leased_store_at(Cost::Waits, id, load, |_, (), _, _| {});
+                self.spawn_on_store(id, Cost::Waits, load, |_, (), _, _| {});
             }
             Release::Unwanted => {
                 let configs = self.consumer_configs(id).map(|(_, config)| config);
                 let filters: Vec<String> =
                     configs.flat_map(filters_of).map(str::to_owned).collect();
                 let search = move |store: &mut dyn Store| first_unwanted(store, &filters);
-                self.with_leased_store(id, search, move |engine, found, now, out| match found {
-                    Ok(None) => {}
-                    Ok(Some(first)) => engine.release_from(id, first, now, out),
-                    Err(error) => {
-                        let label =
-                            engine.streams.get(&id).map(StreamEntry::label).unwrap_or_default();
-                        let text = format!("Could not remove messages of stream {label}: {error}");
-                        out.log(Level::Warn, &text);
-                    }
-                });
+                self.spawn_on_store(
+                    id,
+                    self.cost_by_size(id),
+                    search,
+                    move |engine, found, now, out| match found {
+                        Ok(None) => {}
+                        Ok(Some(first)) => engine.release_from(id, first, now, out),
+                        Err(error) => {
+                            let label =
+                                engine.streams.get(&id).map(StreamEntry::label).unwrap_or_default();
+                            let text =
+                                format!("Could not remove messages of stream {label}: {error}");
+                            out.log(Level::Warn, &text);
+                        }
+                    },
+                );
             }
         }
     }

@@ -5,10 +5,10 @@ use crate::config::{RetentionPolicy, StorageType, StreamConfig};
 use crate::consumer::FilterIndex;
 use crate::disk::SharedDisk;
 use crate::shard::accounts::usage::StreamResources;
-use crate::shard::api::dispatch::Request;
 use crate::shard::api::overload::Burst;
 use crate::shard::catalog::Scope;
 use crate::shard::recovery::paths;
+use crate::shard::scheduler::run_queue::{Progress, Runnable};
 use crate::shard::scheduler::slow_read::ReaderQueue;
 use crate::shard::{ById, ClientId, Closing, Host, Incoming, Shard, StreamEntry, Target};
 use crate::store::error::StoreResult;
@@ -174,16 +174,15 @@ impl Shard {
             last_needed_by: 0,
             refiltered: BTreeSet::new(),
             subjects: Arc::default(),
-            dirty: false,
+            sync: Default::default(),
             burst: Burst::default(),
             awaits_maintenance: false,
             is_maintenance_overdue: false,
-            syncing: false,
-            has_sync_job: false,
+
             is_new: false,
             responses: Default::default(),
             held: 0,
-            waiting: Vec::new(),
+            parked: Vec::new(),
             sources: BTreeMap::new(),
             direct: Vec::new(),
             store_queue: None,
@@ -227,13 +226,10 @@ impl Shard {
         entry.subject_changes.get_or_insert_default().extend(changes);
         self.update_direct_subscriptions(id, out);
         if !self.change_subjects(id, out) {
-            if let Some(entry) = self.streams.get_mut(&id)
-                && entry.store_queue.is_none()
-            {
-                entry.store_queue = Some(Box::default());
-                self.busy += 1;
+            if let Some(entry) = self.streams.get_mut(&id) {
+                self.backlog.open(&mut entry.store_queue);
             }
-            self.ready.push_back(id);
+            self.ready.push(Runnable::Stream(id));
         }
     }
 
@@ -310,40 +306,22 @@ impl Shard {
         }
     }
 
-    /// Changes a stream.
-    pub(crate) fn update_stream(
-        &mut self,
-        request: &Request<'_>,
+    /// Validates the update of a stream, and records it in the catalog. Returns the stream and its new configuration.
+    pub(crate) fn plan_update(
+        &self,
+        account: &str,
         requested: &StreamConfig,
         pedantic: bool,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Result<u64, ApiError> {
-        let account = request.account;
-        let found = self.stream_id(account, &requested.name).ok_or(ErrorKind::StreamNotFound);
-        // Once the store has the configuration, it is too late to refuse it.
-        let (config, updated) = match request.background.take_result() {
-            Some(done) => done,
-            None => {
-                let planner = self.catalog.planner(account);
-                let running = found.ok().and_then(|id| Some((id, self.stream(id)?.config())));
-                let Some((id, old)) = running else {
-                    let assignments = self.catalog.assignments();
-                    planner.validate_update(Scope::Server(&assignments), requested, pedantic)?;
-                    self.check_online(account, &requested.name)?;
-                    return Err(ErrorKind::StreamNotFound.into());
-                };
-                let consumers = self.consumer_configs(id);
-                let config = planner.assign_update(old, consumers, requested, pedantic)?;
-                self.change_store(request, id, move |store| {
-                    (config.clone(), store.update_config(config, now))
-                })?
-            }
+    ) -> Result<(u64, StreamConfig), ApiError> {
+        let planner = self.catalog.planner(account);
+        let found = self.stream_id(account, &requested.name);
+        let Some((id, old)) = found.and_then(|id| Some((id, self.stream(id)?.config()))) else {
+            let assignments = self.catalog.assignments();
+            planner.validate_update(Scope::Server(&assignments), requested, pedantic)?;
+            self.check_online(account, &requested.name)?;
+            return Err(ErrorKind::StreamNotFound.into());
         };
-        let id = found?;
-        self.adopt_config(id, config, now, out);
-        updated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
-        Ok(id)
+        Ok((id, planner.assign_update(old, self.consumer_configs(id), requested, pedantic)?))
     }
 
     /// Applies a configuration that the stream's store already has.
@@ -377,19 +355,25 @@ impl Shard {
         }
     }
 
-    /// Removes a bounded number of a deleted stream's subjects from the index.
-    pub(crate) fn forget_subjects(&mut self, id: u64) {
-        let Some((account, subjects, left)) = self.gone_subjects.get_mut(&id) else { return };
-        let rest = left.saturating_sub(MAX_SUBSCRIBED_PER_TURN);
-        let gone = subjects.get(rest..*left).unwrap_or_default();
-        *left = rest;
-        work_counter::count(gone.len());
-        self.catalog.assignments().forget_subjects(account, self.shard.stream_key(id), gone);
-        if rest == 0 {
-            self.gone_subjects.remove(&id);
-        } else {
-            self.ready.push_back(id);
-        }
+    /// Removes the subjects of a deleted stream from the index, in steps.
+    pub(crate) fn forget_subjects(
+        &mut self,
+        id: u64,
+        entry: &StreamEntry,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let (account, subjects) = (entry.account.clone(), entry.subjects.clone());
+        let mut left = subjects.len();
+        let step = move |shard: &mut Shard, _, _: &mut dyn Host| {
+            let end = left;
+            left = left.saturating_sub(MAX_SUBSCRIBED_PER_TURN);
+            let gone = subjects.get(left..end).unwrap_or_default();
+            work_counter::count(gone.len());
+            shard.catalog.assignments().forget_subjects(&account, shard.shard.stream_key(id), gone);
+            if left == 0 { Progress::Done(()) } else { Progress::More }
+        };
+        self.in_steps(step, |_, (), _, _| {}, now, out);
     }
 
     /// Handles a message on one of a stream's subjects.

@@ -12,20 +12,20 @@ use crate::api::decode::is_empty;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::RestoreRequest;
 use crate::api::responses::{EmptyBody, Response, RestoreStarted};
-use crate::api::shapes;
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::advisory::TransferEvent;
+use crate::shard::api::dispatch::Body;
 use crate::shard::api::dispatch::{ApiResult, Request};
 use crate::shard::api::info::InfoOptions;
 use crate::shard::catalog::{Assignments, Scope, check_replicas};
-use crate::shard::commit::group_commit::Owner;
 use crate::shard::recovery::files::Opened;
 use crate::shard::recovery::paths;
-use crate::shard::scheduler::job::{Phase, Task};
+use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
+use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{ClientId, Host, Incoming, Level, Outgoing, Shard, Target};
 use crate::store::Store;
@@ -61,7 +61,7 @@ pub(crate) struct Restoring {
     dir: PathBuf,
     /// The unpacker, unless a task has it.
     unpacker: Option<Unpacker>,
-    task: Option<Arc<Task>>,
+    has_job: bool,
     /// Chunks with their reply subjects; the first one is being unpacked. An empty one is the end.
     chunks: VecDeque<(Bytes, Bytes)>,
     waiting_bytes: usize,
@@ -100,8 +100,8 @@ impl Shard {
     /// Starts a restore.
     pub(crate) fn restore_request(
         &mut self,
-        name: &str,
         request: &Request<'_>,
+        body: Body<RestoreRequest>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<RestoreStarted> {
@@ -109,7 +109,7 @@ impl Shard {
         if is_empty(request.body) {
             return Err(ErrorKind::BadRequest.into());
         }
-        let requested: RestoreRequest = self.read(request, &shapes::RESTORE_REQUEST, out)?;
+        let (name, requested) = (request.stream(), body.get(request, out)?);
         let mut config = requested.config;
         if config.name.is_empty() {
             name.clone_into(&mut config.name);
@@ -160,7 +160,7 @@ impl Shard {
             config,
             created,
             unpacker,
-            task: None,
+            has_job: false,
             chunks: VecDeque::new(),
             waiting_bytes: 0,
             failed: None,
@@ -240,7 +240,7 @@ impl Shard {
             *chunk = Bytes::from_static(PASSED_OVER);
         }
         restoring.waiting_bytes = restoring.chunks.iter().map(|(_, chunk)| chunk.len()).sum();
-        if restoring.task.is_none() {
+        if !restoring.has_job {
             restoring.is_placed = false;
             let (account, dir) = (restoring.account.clone(), restoring.dir.clone());
             let unpacker = restoring.unpacker.take();
@@ -252,7 +252,7 @@ impl Shard {
     /// Starts a task that unpacks the first waiting chunk, unless one is running.
     fn resume_restore(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
-        if restoring.task.is_some() {
+        if restoring.has_job {
             return;
         }
         if restoring.failed.is_some() {
@@ -268,29 +268,29 @@ impl Shard {
         }
         let Some((_, chunk)) = restoring.chunks.front().cloned() else { return };
         let Some(mut unpacker) = restoring.unpacker.take() else { return };
-        let task = if chunk.is_empty() {
-            Task::new(move || Step::Complete(unpacker.finish(now).map(Box::new)))
-        } else {
-            Task::new(move || {
-                unpacker.feed(&chunk);
-                let more = unpacker.unpack(now);
-                Step::Unpacked(Box::new(unpacker), more)
-            })
-        };
-        self.start_restore_task(id, task);
+        self.start_restore_task(id, move || {
+            if chunk.is_empty() {
+                return Step::Complete(unpacker.finish(now).map(Box::new));
+            }
+            unpacker.feed(&chunk);
+            let more = unpacker.unpack(now);
+            Step::Unpacked(Box::new(unpacker), more)
+        });
     }
 
-    fn start_restore_task(&mut self, id: u64, task: Arc<Task>) {
+    fn start_restore_task(&mut self, id: u64, work: impl FnOnce() -> Step + Send + 'static) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
-        restoring.task = Some(task.clone());
-        self.tasks.push(&restoring.account, Owner::Restore(id), task);
+        restoring.has_job = true;
+        let account = restoring.account.clone();
+        self.spawn(JobClass::Long, &account, work, move |shard, step, now, out| {
+            shard.end_restore_task(id, step, now, out)
+        });
     }
 
     /// Handles a finished restore task.
-    pub(crate) fn end_restore_task(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
-        self.tasks.ended();
+    fn end_restore_task(&mut self, id: u64, step: Step, now: Timestamp, out: &mut dyn Host) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
-        let Some(step) = restoring.task.take().and_then(|task| task.take::<Step>()) else { return };
+        restoring.has_job = false;
         restoring.deadline = now.saturating_add(CHUNK_WAIT);
         if let Some(error) = restoring.failed.clone() {
             let account = restoring.account.clone();
@@ -302,10 +302,10 @@ impl Shard {
         }
         let error = match step {
             Step::Unpacked(mut unpacker, Ok(true)) => {
-                let task = Task::new(move || {
+                let task = move || {
                     let more = unpacker.unpack(now);
                     Step::Unpacked(unpacker, more)
-                });
+                };
                 return self.start_restore_task(id, task);
             }
             Step::Unpacked(unpacker, Ok(false)) => {
@@ -368,12 +368,12 @@ impl Shard {
             restoring.config = config.clone();
         }
         let created = self.restores.get(&id).and_then(|restoring| restoring.created);
-        let task = Task::new(move || {
+        let task = move || {
             Step::Placed(complete.place(&config, created, now).map(|mut placed| {
                 let ids = RecentIds::of(&mut *placed.store, now);
                 (Box::new(placed), ids)
             }))
-        });
+        };
         self.start_restore_task(id, task);
         Ok(())
     }

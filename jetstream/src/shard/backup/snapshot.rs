@@ -11,7 +11,6 @@ use crate::api::decode::is_empty;
 use crate::api::error::ErrorKind;
 use crate::api::requests::SnapshotRequest;
 use crate::api::responses::SnapshotStarted;
-use crate::api::shapes;
 use crate::backup::{BackupWriter, ConsumerBackup};
 use crate::config::{StorageType, StreamConfig};
 use crate::consumer::Consumer;
@@ -21,16 +20,19 @@ use crate::consumer::store::state::ConsumerState;
 use crate::disk::DiskJob;
 use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::dispatch::{ApiResult, PendingRequest, Request};
+use crate::shard::api::dispatch::{
+    ApiResponse, ApiResult, Body, PendingRequest, Request, response_or_error,
+};
 use crate::shard::assets::offline::STREAM_CLOSED;
 use crate::shard::catalog::AccountCounters;
 use crate::shard::recovery::paths;
-use crate::shard::scheduler::job;
-use crate::shard::scheduler::job::LONG_BODY;
-use crate::shard::scheduler::run_queue::Progress;
+use crate::shard::scheduler::job::JobClass;
+use crate::shard::scheduler::run_queue::{Progress, Runnable};
+use crate::shard::scheduler::store_queue;
 use crate::shard::timers::Asset;
-use crate::shard::{ClientId, Delivery, Host, Job, Level, Outgoing, Shard, StreamEntry, Target};
+use crate::shard::{ClientId, Delivery, Host, Level, Outgoing, Shard, Target};
 use crate::store;
+use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::text::friendly_bytes;
 use crate::types::StreamState;
@@ -92,7 +94,8 @@ impl Drop for Allowance {
 
 /// A snapshot that was taken and is still to be sent.
 struct Taken {
-    allowance: Option<Allowance>,
+    allowance: Allowance,
+    config: StreamConfig,
     /// The directory in which a backup keeps removed messages.
     dir: Option<PathBuf>,
     archive: StoreResult<store::Snapshot>,
@@ -329,45 +332,141 @@ impl Shard {
         }
     }
 
-    /// Starts a snapshot; its first turn follows the reply. `None` if the request is handled again later.
-    pub(crate) fn snapshot_request(
-        &mut self,
-        name: &str,
+    fn check_snapshot(
+        &self,
         request: &Request<'_>,
-        now: Timestamp,
+        body: Body<SnapshotRequest>,
         out: &mut dyn Host,
-    ) -> ApiResult<Option<SnapshotStarted>> {
+    ) -> ApiResult<(u64, SnapshotRequest, Allowance)> {
         self.admit(request)?;
         if is_empty(request.body) {
             return Err(ErrorKind::BadRequest.into());
         }
-        if self.is_offline(request.account, name) {
+        if self.is_offline(request.account, request.stream()) {
             return Err(ErrorKind::StreamSnapshot.with(STREAM_CLOSED));
         }
-        let stream = self.find_stream(request, name)?;
-        let requested: SnapshotRequest = self.read(request, &shapes::SNAPSHOT_REQUEST, out)?;
+        let stream = self.find_stream(request, request.stream())?;
+        let requested = body.get(request, out)?;
         if !is_valid_publish_subject(requested.deliver_subject.as_bytes()) {
             return Err(ErrorKind::SnapshotDeliverSubjectInvalid.into());
         }
         let account = self.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
-        // A task hands the allowance back with its result: refusing the request then would leave its files behind.
         let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
-        let allowance = match request.background.has_result() {
-            true => None,
-            false => Some(Allowance::take(&account.counters).ok_or_else(too_many)?),
+        Ok((stream, requested, Allowance::take(&account.counters).ok_or_else(too_many)?))
+    }
+
+    /// Starts a snapshot: copies the states of the consumers, and then takes the archive. Many consumers
+    /// are copied in steps. The stream is suspended meanwhile, so that no acknowledgement changes them.
+    pub(crate) fn snapshot_request(
+        &mut self,
+        request: &Request<'_>,
+        body: Body<SnapshotRequest>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let (id, requested, allowance) = match self.check_snapshot(request, body, out) {
+            Ok(checked) => checked,
+            Err(error) => return Some(response_or_error::<()>(&request.call, Err(error))),
         };
-        if !requested.no_consumers && self.captures_first(stream, request, now, out) {
-            return Ok(None);
+        let entry = self.streams.get(&id)?;
+        let mut captured = Captured::new(self.is_tar(entry.stream.config()));
+        if requested.no_consumers || entry.consumers.len() <= MAX_CAPTURED_PER_TURN {
+            entry
+                .public_consumers()
+                .filter(|_| !requested.no_consumers)
+                .for_each(|it| captured.add(it));
+            return self.take_archive(request, id, requested, (allowance, captured), now, out);
         }
-        let label = format!("'{} > {name}'", request.account);
-        let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
-        let config = entry.stream.config().clone();
-        let Taken { allowance, dir, archive: taken } = if self.is_tar(&config) {
-            self.take_tar(request, stream, &requested, allowance, now)?
-        } else {
-            self.take_backup(request, stream, &requested, allowance, now)?
+        let mut left = entry.consumer_ids.values().copied().collect::<Vec<u64>>().into_iter();
+        let mut captured = Some(captured);
+        self.suspend(id, store_queue::Phase::Starting);
+        let step = move |shard: &mut Shard, _, _: &mut dyn Host| {
+            let ids = left.by_ref().take(MAX_CAPTURED_PER_TURN);
+            if let Some(captured) = &mut captured {
+                ids.filter_map(|id| shard.streams.consumer(id))
+                    .for_each(|entry| captured.add(&entry.consumer));
+            }
+            captured.take_if(|_| left.len() == 0).map_or(Progress::More, Progress::Done)
         };
-        let allowance = allowance.ok_or_else(too_many)?;
+        let pending = PendingRequest::new(request);
+        let then = move |shard: &mut Shard, captured, now, out: &mut dyn Host| {
+            shard.resume(id);
+            let rest = pending.then(move |shard, request, now, out| {
+                shard.take_archive(request, id, requested, (allowance, captured), now, out)
+            });
+            shard.resume_first(id, rest, now, out);
+        };
+        self.in_steps(step, then, now, out);
+        None
+    }
+
+    /// Takes the archive of a stream as it is now, with the consumers that were copied from it.
+    fn take_archive(
+        &mut self,
+        request: &Request<'_>,
+        id: u64,
+        requested: SnapshotRequest,
+        (allowance, mut consumers): (Allowance, Captured),
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<ApiResponse> {
+        let Some(entry) = self.streams.get(&id) else {
+            return Some(response_or_error::<()>(&request.call, Err(self.stream_gone(request))));
+        };
+        if !requested.no_consumers {
+            consumers.add_remote(&entry.remote_consumers);
+        }
+        let (config, created) = (entry.stream.config().clone(), entry.stream.created());
+        let dir = paths::snapshots(&self.settings.store_dir, request.account)
+            .join(format!("backup-{}", self.random.id()));
+        let check_messages = requested.check_messages;
+        let take = move |store: &mut dyn Store| match consumers {
+            Captured::Tar(entries) => {
+                let consumers = entries.into_iter().map(|entry| entry.encode(now)).collect();
+                let wanted = store::SnapshotRequest { check_messages, consumers, now };
+                Taken { allowance, config, dir: None, archive: store.snapshot(wanted) }
+            }
+            Captured::Backup(backups) => {
+                let archive =
+                    backups.into_iter().collect::<StoreResult<Vec<_>>>().and_then(|consumers| {
+                        let frozen = store.freeze(&dir)?;
+                        let state = StreamState {
+                            consumers: consumers.len() as u64,
+                            ..frozen.state.clone()
+                        };
+                        let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
+                        Ok(store::Snapshot { state, archive })
+                    });
+                Taken { allowance, config, dir: Some(dir), archive }
+            }
+        };
+        self.serve_on_store(
+            request,
+            id,
+            self.cost_of_change(id),
+            take,
+            move |shard, request, taken, now, out| {
+                let started = taken
+                    .and_then(|taken| shard.add_snapshot(request, id, requested, taken, now, out));
+                Some(response_or_error(&request.call, started))
+            },
+            now,
+            out,
+        )
+    }
+
+    /// Queues the first turn of a snapshot, which follows the reply.
+    fn add_snapshot(
+        &mut self,
+        request: &Request<'_>,
+        stream: u64,
+        requested: SnapshotRequest,
+        taken: Taken,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> ApiResult<SnapshotStarted> {
+        let (Taken { allowance, config, dir, archive: taken }, name) = (taken, request.stream());
+        let label = format!("'{} > {name}'", request.account);
         out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
         // The check may have found damaged messages, which the stream has to account for.
         self.mark_dirty(stream);
@@ -417,142 +516,13 @@ impl Shard {
             started: now,
         };
         self.snapshots.insert(id, snapshot);
-        self.ready.push_back(id);
-        Ok(Some(SnapshotStarted { config, state: taken.state }))
-    }
-
-    /// Takes the archive in the form of servers before 2.15.
-    fn take_tar(
-        &mut self,
-        request: &Request<'_>,
-        stream: u64,
-        requested: &SnapshotRequest,
-        allowance: Option<Allowance>,
-        now: Timestamp,
-    ) -> ApiResult<Taken> {
-        let consumers = match self.consumers_for(request, stream, requested, true) {
-            Captured::Tar(entries) => entries,
-            Captured::Backup(_) => Vec::new(),
-        };
-        let check_messages = requested.check_messages;
-        self.change_store(request, stream, move |store| {
-            let consumers = consumers.into_iter().map(|entry| entry.encode(now)).collect();
-            let wanted = store::SnapshotRequest { check_messages, consumers, now };
-            Taken { allowance, dir: None, archive: store.snapshot(wanted) }
-        })
-    }
-
-    /// Takes a backup of a stream as it is now.
-    fn take_backup(
-        &mut self,
-        request: &Request<'_>,
-        stream: u64,
-        requested: &SnapshotRequest,
-        allowance: Option<Allowance>,
-        now: Timestamp,
-    ) -> ApiResult<Taken> {
-        let dir = paths::snapshots(&self.settings.store_dir, request.account)
-            .join(format!("backup-{}", self.random.id()));
-        let (allowance, dir, frozen) = self.change_store(request, stream, move |store| {
-            let frozen = store.freeze(&dir);
-            (allowance, Some(dir), frozen)
-        })?;
-        let entry = self.streams.get(&stream).ok_or(ErrorKind::StreamNotFound)?;
-        let created = entry.stream.created();
-        let consumers = match self.consumers_for(request, stream, requested, false) {
-            Captured::Backup(backups) => backups.into_iter().collect(),
-            Captured::Tar(_) => Ok(Vec::new()),
-        };
-        let consumers: Vec<ConsumerBackup> = match consumers {
-            Ok(consumers) => consumers,
-            Err(error) => return Ok(Taken { allowance, dir, archive: Err(error) }),
-        };
-        let archive = frozen.map(|frozen| {
-            let state = StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
-            let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
-            store::Snapshot { state, archive }
-        });
-        Ok(Taken { allowance, dir, archive })
+        self.ready.push(Runnable::Snapshot(id));
+        Ok(SnapshotStarted { config, state: taken.state })
     }
 
     /// Whether a stream's archive is in the form of servers before 2.15. That cannot hold a stream in memory.
     fn is_tar(&self, config: &StreamConfig) -> bool {
         self.settings.tar_backups || (self.has_old_peers && config.storage == StorageType::File)
-    }
-
-    /// Copies the states of a stream's consumers in steps if there are many, and then handles the request again.
-    /// Returns whether it does. The stream is suspended meanwhile, so that no acknowledgement changes them.
-    fn captures_first(
-        &mut self,
-        id: u64,
-        request: &Request<'_>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> bool {
-        let has_many = |entry: &&StreamEntry| {
-            entry.consumers.len() > MAX_CAPTURED_PER_TURN && !entry.is_busy()
-        };
-        let Some(entry) = self.streams.get(&id).filter(has_many) else { return false };
-        // A long body needs the place for the result itself.
-        if !request.background.is_first_pass() || request.body.len() > LONG_BODY {
-            return false;
-        }
-        let mut captured = Some(Captured::new(self.is_tar(entry.stream.config())));
-        let mut left = entry.consumer_ids.values().copied().collect::<Vec<u64>>().into_iter();
-        self.suspend(id, job::Phase::Starting);
-        let part = move |engine: &mut Shard, _, _: &mut dyn Host| {
-            let entries = left
-                .by_ref()
-                .take(MAX_CAPTURED_PER_TURN)
-                .filter_map(|id| engine.streams.consumer(id));
-            if let Some(captured) = &mut captured {
-                entries.for_each(|entry| captured.add(&entry.consumer));
-            }
-            if left.len() > 0 { Progress::More } else { Progress::Done(captured.take()) }
-        };
-        let requester = PendingRequest::of(request);
-        let again =
-            move |engine: &mut Shard, captured: Option<Captured>, now, out: &mut dyn Host| {
-                engine.resume(id);
-                engine.handle_again(id, requester, Arc::new(Mutex::new(captured)), now, out);
-            };
-        self.in_steps(part, again, now, out);
-        true
-    }
-
-    /// The consumers that a request wants in its archive.
-    fn consumers_for(
-        &self,
-        request: &Request<'_>,
-        stream: u64,
-        requested: &SnapshotRequest,
-        is_tar: bool,
-    ) -> Captured {
-        let mut captured = Captured::new(is_tar);
-        if requested.no_consumers {
-            return captured;
-        }
-        let remote = self.streams.get(&stream).map_or(&[][..], |entry| &entry.remote_consumers);
-        if let Some(before) = request.background.kept::<Mutex<Option<Captured>>>() {
-            // A tar archive takes them in an earlier pass, and needs none in the last.
-            let before = before.lock().unwrap_or_else(PoisonError::into_inner).take();
-            match before {
-                Some(before) if matches!(before, Captured::Tar(_)) != is_tar => {}
-                Some(mut before) => {
-                    before.add_remote(remote);
-                    return before;
-                }
-                None if request.background.has_result() => return captured,
-                None => {}
-            }
-        }
-        for consumer in
-            self.streams.get(&stream).into_iter().flat_map(StreamEntry::public_consumers)
-        {
-            captured.add(consumer);
-        }
-        captured.add_remote(remote);
-        captured
     }
 
     /// Runs one turn of a snapshot.
@@ -601,7 +571,7 @@ impl Shard {
             && !snapshot.reading
         {
             snapshot.queued = true;
-            self.ready.push_back(id);
+            self.ready.push(Runnable::Snapshot(id));
         }
     }
 
@@ -612,11 +582,16 @@ impl Shard {
         let at_once = (TURN_BYTES / snapshot.chunk_bytes).max(1);
         snapshot.archive.parts().wanted = snapshot.free_slots.min(at_once);
         let archive = snapshot.archive.clone();
-        self.writes.push_back(Job::reading(id, archive));
+        self.spawn(
+            JobClass::ArchiveRead,
+            "",
+            move || archive.read(),
+            move |shard, (), now, out| shard.send_chunks(id, now, out),
+        );
     }
 
     /// Sends the chunks that were read.
-    pub(crate) fn send_chunks(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn send_chunks(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.reading = false;
         let (chunks, error) = {

@@ -1,106 +1,115 @@
 //! Group commits: stored data becomes durable, then the replies that waited for it are sent.
 //!
-//! The engine never waits for the disk here. A stream that has stored something gets one [`Job`], which another thread
-//! runs while the engine continues; data stored meanwhile waits for the next job. Consumer state writes and snapshot
-//! reads are jobs too.
-//!
-//! Invariants: a stream or a consumer has at most one job, from [`Shard::start_commit`] or [`Shard::tick`]
-//! until [`Shard::finish`]. A stream marked dirty is in the dirty list unless answers wait for its job, whose end
-//! adds it.
+//! The shard never waits for the disk here. A stream that has stored something gets one [`Job`], which
+//! another thread runs; data stored meanwhile waits for the next job. A consumer's state is written in
+//! the same way.
 
 use super::pending_replies::{PendingReply, SyncTarget, take_due};
 use crate::config::{PersistMode, StorageType};
-use crate::disk::DiskJob;
-use crate::shard::backup::snapshot::Archive;
-use crate::shard::scheduler::job::Task;
+use crate::shard::scheduler::job::{Flush, Job};
 use crate::shard::{Commit, Host, Shard};
+use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
-/// Replies that may wait for the disk before the engine takes no more input: about 20 MiB.
-const MAX_PENDING_REPLIES: usize = 1 << 16;
-
-/// The most consumer state writes and snapshot reads that run at once: a thousand of them must not keep the threads
-/// from syncing streams.
-const MAX_WRITING: usize = 3;
 /// When to retry a stream that cannot be synced now.
 const WAIT_FOR_STORE: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Owner {
-    Stream(u64),
-    Consumer(u64),
-    Snapshot(u64),
-    /// The removal of a directory.
-    Removal(u64),
-    /// Short work that no stream or consumer follows up, such as the sync after a removal.
-    Shard(u64),
-    Restore(u64),
-    LongWork(u64),
-    Maintenance(u64),
-    Batch(u64),
+/// A stream's sync job, of which it has at most one.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+enum SyncJob {
+    #[default]
+    None,
+    /// A periodic sync, for which no reply waits.
+    Background,
+    /// Replies wait for its end.
+    Awaited,
 }
 
-#[derive(Clone, Debug)]
-enum Work {
-    Disk(Arc<DiskJob>),
-    Archive(Arc<Archive>),
-    Task(Arc<Task>),
-    /// A task that mostly waits for the disk.
-    ShortTask(Arc<Task>),
+/// One stream's part of the [`GroupCommit`].
+#[derive(Default, Debug)]
+pub(crate) struct SyncState {
+    /// Something was stored that is not committed yet.
+    is_dirty: bool,
+    job: SyncJob,
 }
 
-/// Work for a stream, a consumer or a request that the engine does not wait for.
-#[derive(Debug)]
-pub struct Job {
-    pub(crate) owner: Owner,
-    work: Work,
+/// The directory from which entries were removed: its account, and the removal that replies wait for.
+pub(super) type Vacated = (String, u64);
+
+/// What the next commit has to write.
+///
+/// Invariant: a dirty stream is in `dirty`, unless replies wait for its job or the stream is busy.
+/// The end of either adds it.
+#[derive(Default)]
+pub(crate) struct GroupCommit {
+    dirty: Vec<u64>,
+    /// Consumers whose states are to be written at once, because replies wait for that.
+    hurried: Vec<u64>,
+    /// Directories from which entries were removed.
+    vacated: BTreeMap<PathBuf, Vacated>,
+    /// Streams with acknowledged data that is not durable yet, and when to sync them.
+    unsynced: BTreeSet<u64>,
+    sync_at: Option<Timestamp>,
 }
 
-impl Job {
-    pub(crate) fn disk(owner: Owner, disk: Arc<DiskJob>) -> Job {
-        Job { owner, work: Work::Disk(disk) }
-    }
-
-    /// Reads a part of a snapshot's archive.
-    pub(crate) fn reading(snapshot: u64, archive: Arc<Archive>) -> Job {
-        Job { owner: Owner::Snapshot(snapshot), work: Work::Archive(archive) }
-    }
-
-    /// Runs a long task.
-    pub(crate) fn task(owner: Owner, task: Arc<Task>) -> Job {
-        Job { owner, work: Work::Task(task) }
-    }
-
-    /// Runs a task that computes little.
-    pub(crate) fn short_task(owner: Owner, task: Arc<Task>) -> Job {
-        Job { owner, work: Work::ShortTask(task) }
-    }
-
-    /// Runs the job. [`Shard::finish`] handles the result.
-    pub fn run(&self) {
-        match &self.work {
-            // A failure is kept for the owner.
-            Work::Disk(disk) => drop(disk.run()),
-            Work::Archive(archive) => archive.read(),
-            Work::Task(task) | Work::ShortTask(task) => task.run(),
+impl GroupCommit {
+    pub fn mark_dirty(&mut self, id: u64, state: &mut SyncState) {
+        if !std::mem::replace(&mut state.is_dirty, true) && state.job != SyncJob::Awaited {
+            self.dirty.push(id);
         }
     }
 
-    /// Whether the job may compute for long, and does not only wait for the disk. Removing many files does.
-    pub fn computes(&self) -> bool {
-        matches!(self.work, Work::Archive(_) | Work::Task(_))
-            || matches!(self.owner, Owner::Removal(_))
+    /// Adds a stream again that a commit has skipped because it was busy.
+    pub fn requeue(&mut self, id: u64, state: &SyncState) {
+        if state.is_dirty && state.job != SyncJob::Awaited && !self.dirty.contains(&id) {
+            self.dirty.push(id);
+        }
     }
 
-    /// The error of a finished disk job. A snapshot keeps its own error.
-    pub(crate) fn failure(&self) -> Option<std::io::Error> {
-        match &self.work {
-            // Running a finished job again only returns its result.
-            Work::Disk(disk) => disk.run().err().map(|failure| failure.error()),
-            Work::Archive(_) | Work::Task(_) | Work::ShortTask(_) => None,
+    /// Records the end of a stream's job. `is_behind` means that another sync is needed.
+    fn end_sync(&mut self, id: u64, state: &mut SyncState, is_behind: bool) {
+        let was_listed = state.is_dirty && state.job != SyncJob::Awaited;
+        (state.job, state.is_dirty) = (SyncJob::None, state.is_dirty || is_behind);
+        if state.is_dirty && !was_listed {
+            self.dirty.push(id);
         }
+    }
+
+    /// Has the next commit write a consumer's state.
+    pub fn hurry(&mut self, consumer: u64) {
+        self.hurried.push(consumer);
+    }
+
+    /// Has the next commit sync a directory. Returns the removal that all its entries share until then.
+    pub(super) fn vacate(&mut self, dir: PathBuf, new: impl FnOnce() -> Vacated) -> u64 {
+        self.vacated.entry(dir).or_insert_with(new).1
+    }
+
+    /// Has a stream synced at `at`, or with the streams that wait already.
+    fn sync_later(&mut self, id: u64, at: Timestamp) {
+        self.unsynced.insert(id);
+        self.sync_at.get_or_insert(at);
+    }
+
+    /// Takes those streams, if their time has come.
+    fn take_late(&mut self, now: Timestamp) -> BTreeSet<u64> {
+        let is_due = self.sync_at.take_if(|at| *at <= now).is_some();
+        if is_due { std::mem::take(&mut self.unsynced) } else { BTreeSet::new() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.dirty.is_empty() && self.hurried.is_empty() && self.vacated.is_empty()
+    }
+
+    pub fn deadline(&self) -> Option<Timestamp> {
+        self.sync_at
+    }
+
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(&mut self.sync_at);
     }
 }
 
@@ -117,18 +126,20 @@ impl Shard {
         }
     }
 
-    /// Starts making stored data durable. Answers that need not wait for the disk are sent at once.
+    /// Starts making stored data durable. Replies that need not wait for the disk are sent at once.
     pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.debug_check();
-        self.sync_vacated();
-        for id in std::mem::take(&mut self.hurried) {
+        for (dir, vacated) in std::mem::take(&mut self.commits.vacated) {
+            self.sync_vacated(dir, vacated);
+        }
+        for id in std::mem::take(&mut self.commits.hurried) {
             self.write_consumer(id, now);
         }
-        for id in std::mem::take(&mut self.dirty) {
+        for id in std::mem::take(&mut self.commits.dirty) {
             // A stream whose store is leased rejoins the list when the store returns.
             let entry = self.streams.get_mut(&id).filter(|entry| !entry.is_busy());
             let Some(entry) = entry else { continue };
-            entry.dirty = false;
+            entry.sync.is_dirty = false;
             let config = entry.stream.config();
             let in_files = config.storage == StorageType::File;
             let is_async = config.persist_mode == PersistMode::Async;
@@ -137,9 +148,9 @@ impl Shard {
             let is_replicated = entry.stream.is_replicated();
             let is_durable = is_durable && !is_replicated;
             let syncs = in_files && (is_durable || !entry.responses.is_empty());
-            if syncs && entry.has_sync_job {
+            if syncs && entry.sync.job != SyncJob::None {
                 // A periodic sync is under way. Its end starts another one if that is needed.
-                (entry.syncing, entry.dirty) = (true, true);
+                entry.sync = SyncState { is_dirty: true, job: SyncJob::Awaited };
                 continue;
             }
             if (syncs || !is_replicated) && entry.stream.must_make_room() {
@@ -148,8 +159,8 @@ impl Shard {
             }
             if syncs {
                 if let Some(disk) = entry.stream.start_sync() {
-                    (entry.syncing, entry.has_sync_job) = (true, true);
-                    self.jobs.push_back(Job::disk(Owner::Stream(id), disk));
+                    entry.sync.job = SyncJob::Awaited;
+                    self.jobs.push(&entry.account, Job::flush(Flush::Stream(id), disk));
                     continue;
                 }
             } else if !is_replicated {
@@ -157,8 +168,7 @@ impl Shard {
                 if let Commit::Lazy(interval) = self.settings.commit
                     && in_files
                 {
-                    self.unsynced.insert(id);
-                    self.sync_at.get_or_insert(now.saturating_add(interval));
+                    self.commits.sync_later(id, now.saturating_add(interval));
                 }
             }
             self.release_of_stream(id, false, out);
@@ -184,92 +194,47 @@ impl Shard {
 
     /// Whether [`Shard::start_commit`] has something to do.
     pub fn has_uncommitted(&self) -> bool {
-        !self.dirty.is_empty() || !self.hurried.is_empty() || !self.vacated.is_empty()
+        !self.commits.is_empty()
     }
 
-    /// Whether so many replies wait for the disk that the driver must stop handing in messages until some are sent: a
+    /// Whether so many replies wait for the disk that the driver must stop dispatching messages until some are sent: a
     /// slow disk must hold publishers back, not fill the memory.
     pub fn is_congested(&self) -> bool {
-        self.held + self.pending_api_replies > MAX_PENDING_REPLIES || self.has_too_much_waiting()
+        self.replies.is_full() || self.backlog.is_full()
     }
 
-    /// The next job that no thread has taken yet. Stream syncs go first: publishers wait for them. A server
-    /// that is short of processor time always has a sync to start, so now and then a task goes ahead.
-    pub fn next_job(&mut self) -> Option<Job> {
-        let overdue = self.tasks.next_overdue().or_else(|| self.removal_jobs.next_overdue());
-        if let Some(job) = overdue.or_else(|| self.jobs.pop_front()) {
-            return Some(job);
+    /// Handles a finished sync or write, or records it until its stream is no longer busy.
+    pub(crate) fn end_flush(&mut self, flush: Flush, now: Timestamp, out: &mut dyn Host) {
+        let stream = match flush {
+            Flush::Stream(id) => Some(id),
+            Flush::Consumer(id) => self.streams.consumer(id).map(|entry| entry.stream),
+        };
+        match stream.and_then(|id| self.busy_queue(id)) {
+            Some(queue) => queue.record_flush(flush),
+            None => self.apply_flush(flush, now, out),
         }
-        if self.writing < MAX_WRITING
-            && let Some(job) = self.writes.pop_front()
-        {
-            self.writing += 1;
-            return Some(job);
-        }
-        self.next_maintenance().or_else(|| self.tasks.next()).or_else(|| self.removal_jobs.next())
     }
 
-    /// Whether [`Shard::next_job`] has a job.
-    pub fn has_jobs(&self) -> bool {
-        !self.jobs.is_empty()
-            || (!self.writes.is_empty() && self.writing < MAX_WRITING)
-            || self.maintenance.has_next()
-            || self.tasks.has_next()
-            || self.removal_jobs.has_next()
-    }
-
-    /// Handles the result of a job that has run.
-    pub fn finish(&mut self, job: &Job, now: Timestamp, out: &mut dyn Host) {
-        self.debug_check();
-        match job.owner {
-            Owner::Stream(id) => {
-                if !self.put_off(id, |store_queue| store_queue.record_end(job.owner)) {
-                    self.end_sync(id, now, out);
-                }
-            }
-            Owner::Consumer(id) => {
-                self.writing = self.writing.saturating_sub(1);
-                let stream = self.streams.consumer(id).map_or(0, |entry| entry.stream);
-                if !self.put_off(stream, |store_queue| store_queue.record_end(job.owner)) {
-                    self.end_write(id, now, out);
-                }
-            }
-            Owner::Snapshot(id) => {
-                self.writing = self.writing.saturating_sub(1);
-                self.send_chunks(id, now, out);
-            }
-            Owner::Removal(id) => {
-                self.removal_jobs.ended();
-                self.end_removal(id, job, out);
-            }
-            Owner::Shard(id) => self.end_removal(id, job, out),
-            Owner::Restore(id) => self.end_restore_task(id, now, out),
-            Owner::LongWork(id) => self.end_long_work(id, now, out),
-            Owner::Maintenance(id) => self.end_maintenance(id, now, out),
-            Owner::Batch(id) => self.commit_batch(id, now, out),
+    pub(crate) fn apply_flush(&mut self, flush: Flush, now: Timestamp, out: &mut dyn Host) {
+        match flush {
+            Flush::Stream(id) => self.end_sync(id, now, out),
+            Flush::Consumer(id) => self.end_write(id, now, out),
         }
     }
 
     /// Handles a stream's finished sync.
-    pub(crate) fn end_sync(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn end_sync(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
-        let was_waited_for = std::mem::take(&mut entry.syncing);
-        entry.has_sync_job = false;
         let is_behind = entry.stream.end_sync();
         entry.is_new = false;
-        let was_dirty = entry.dirty;
-        entry.dirty |= is_behind;
-        // A stream that stored data during an awaited sync is not in the dirty list yet.
-        if entry.dirty && (was_waited_for || !was_dirty) {
-            self.dirty.push(id);
-        }
+        self.commits.end_sync(id, &mut entry.sync, is_behind);
         self.release_of_stream(id, is_behind, out);
         self.wake_waiting(id);
         self.pump_stream(id, now, out);
     }
 
     /// Handles a finished write of a consumer's state.
-    pub(crate) fn end_write(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn end_write(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
         let written = self.with_consumer(id, now, out, |entry, _| entry.consumer.end_write());
         let failed = written.and_then(Result::err).map(|error| error.to_string());
         self.release_of_consumer(id, failed.as_deref(), out);
@@ -285,12 +250,12 @@ impl Shard {
         let due = take_due(&mut entry.responses, is_behind);
         if !entry.responses.is_empty() {
             entry.consumer.hurry();
-            self.hurried.push(id);
+            self.commits.hurry(id);
         }
         let stream = entry.stream;
         if failed.is_none() && self.streams.get(&stream).is_some_and(|stream| stream.is_new) {
             // The new stream is not durable yet, and without it the consumer would be lost.
-            self.pending_api_replies = self.pending_api_replies.saturating_sub(due.len());
+
             for response in due {
                 self.hold(SyncTarget::Stream(stream), response, out);
             }
@@ -302,7 +267,7 @@ impl Shard {
     /// Wakes the consumers that waited for more of a stream to become deliverable.
     pub(crate) fn wake_waiting(&mut self, id: u64) {
         if let Some(entry) = self.streams.get_mut(&id) {
-            self.ready.extend(entry.waiting.drain(..));
+            self.ready.wake(&mut entry.parked);
         }
     }
 
@@ -311,29 +276,62 @@ impl Shard {
         if let Some(entry) = self.streams.consumer_mut(id)
             && let Some(disk) = entry.consumer.start_write(now)
         {
-            self.writes.push_back(Job::disk(Owner::Consumer(id), disk));
+            self.jobs.push("", Job::flush(Flush::Consumer(id), disk));
         }
     }
 
     /// Syncs the streams that have acknowledged data without syncing it, once the interval is over.
     pub(crate) fn sync_late(&mut self, now: Timestamp) {
-        if self.sync_at.is_none_or(|at| at > now) {
-            return;
-        }
-        self.sync_at = None;
-        for id in std::mem::take(&mut self.unsynced) {
-            if self.streams.get(&id).is_some_and(|entry| entry.is_busy() || entry.has_sync_job) {
-                self.unsynced.insert(id);
-                self.sync_at = Some(now.saturating_add(WAIT_FOR_STORE));
-                continue;
-            }
-            // No reply waits for this sync.
-            if let Some(entry) = self.streams.get_mut(&id)
-                && let Some(disk) = entry.stream.start_sync()
-            {
-                entry.has_sync_job = true;
-                self.jobs.push_back(Job::disk(Owner::Stream(id), disk));
+        for id in self.commits.take_late(now) {
+            let Some(entry) = self.streams.get_mut(&id) else { continue };
+            if entry.is_busy() || entry.sync.job != SyncJob::None {
+                self.commits.sync_later(id, now.saturating_add(WAIT_FOR_STORE));
+            } else if let Some(disk) = entry.stream.start_sync() {
+                entry.sync.job = SyncJob::Background;
+                self.jobs.push(&entry.account, Job::flush(Flush::Stream(id), disk));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_is_listed_once_and_not_while_replies_wait_for_its_job() {
+        for (job, listed_at_once) in [(SyncJob::Background, true), (SyncJob::Awaited, false)] {
+            let (mut commits, mut state) =
+                (GroupCommit::default(), SyncState { is_dirty: false, job });
+            commits.mark_dirty(1, &mut state);
+            commits.mark_dirty(1, &mut state);
+            commits.requeue(1, &state);
+            assert_eq!(commits.dirty.len(), usize::from(listed_at_once));
+            commits.end_sync(1, &mut state, true);
+            assert_eq!(commits.dirty, [1]);
+        }
+    }
+
+    #[test]
+    fn a_sync_is_followed_by_another_only_if_the_store_is_behind() {
+        for is_behind in [false, true] {
+            let mut commits = GroupCommit::default();
+            commits.end_sync(
+                1,
+                &mut SyncState { is_dirty: false, job: SyncJob::Awaited },
+                is_behind,
+            );
+            assert_eq!(commits.is_empty(), !is_behind);
+        }
+    }
+
+    #[test]
+    fn late_syncs_share_the_first_deadline() {
+        let (mut commits, at) = (GroupCommit::default(), Timestamp::from_nanos);
+        commits.sync_later(1, at(10));
+        commits.sync_later(2, at(20));
+        assert!(commits.take_late(at(9)).is_empty());
+        assert_eq!(commits.take_late(at(10)), BTreeSet::from([1, 2]));
+        assert_eq!(commits.deadline(), None);
     }
 }

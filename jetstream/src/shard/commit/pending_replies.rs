@@ -1,9 +1,9 @@
-//! API answers that are held until the change they report survives a power loss.
+//! API replies that are held until the change they report survives a power loss.
 //!
 //! The engine does not wait for that: the change becomes durable with the next job of its stream or consumer, together
 //! with their other pending writes.
 
-use super::group_commit::{Job, Owner};
+use super::group_commit::Vacated;
 use crate::api::error::ErrorKind;
 use crate::api::responses::{EmptyBody, Response};
 use crate::api::subjects::{Call, ConsumerCall, StreamCall};
@@ -11,11 +11,19 @@ use crate::config::StorageType;
 use crate::consumer::info::RESET_TYPE;
 use crate::disk::{DiskJob, hide_dir};
 use crate::shard::api::dispatch::ApiResponse;
+use crate::shard::scheduler::job::JobClass;
+use crate::shard::scheduler::run_queue::Runnable;
+use crate::shard::{ById, Level};
 use crate::shard::{ClientId, Commit, Host, Outgoing, Shard};
+use crate::util::clock::ClockStep;
+use crate::util::meter::{Charge, Meter};
+use crate::util::time::Timestamp;
 use bytes::Bytes;
+use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use thin_vec::ThinVec;
 
 /// What a reply waits for.
@@ -57,6 +65,8 @@ pub(crate) struct PendingReply {
     announces: Option<u64>,
     /// If set, this is not a reply but a mark that tells the cluster that all earlier changes are durable.
     mark: Option<u64>,
+    /// Counts it in [`PendingReplies`] while it is held.
+    _charge: Option<Charge>,
 }
 
 impl PendingReply {
@@ -74,19 +84,35 @@ impl PendingReply {
             }
             _ => ErrorKind::StreamGeneral,
         };
-        let (account, kind) = (account.to_owned(), call.response_type());
-        let jobs = JOBS_OF_CHANGE;
-        let (header, removes, announces, mark) = (Vec::new(), false, None, None);
-        PendingReply { account, reply, header, json, kind, failure, jobs, removes, announces, mark }
+        PendingReply::with_failure(call.response_type(), failure, account, reply, json)
     }
 
     /// The reply to a consumer reset, which is not a regular API request.
     pub fn to_reset(account: &str, reply: Bytes, json: Vec<u8>) -> PendingReply {
-        let (account, kind) = (account.to_owned(), RESET_TYPE.to_owned());
         let failure = ErrorKind::ConsumerStoreFailed;
-        let jobs = JOBS_OF_CHANGE;
-        let (header, removes, announces, mark) = (Vec::new(), false, None, None);
-        PendingReply { account, reply, header, json, kind, failure, jobs, removes, announces, mark }
+        PendingReply::with_failure(RESET_TYPE.to_owned(), failure, account, reply, json)
+    }
+
+    fn with_failure(
+        kind: String,
+        failure: ErrorKind,
+        account: &str,
+        reply: Bytes,
+        json: Vec<u8>,
+    ) -> PendingReply {
+        PendingReply {
+            account: account.to_owned(),
+            reply,
+            header: Vec::new(),
+            json,
+            kind,
+            failure,
+            jobs: JOBS_OF_CHANGE,
+            removes: false,
+            announces: None,
+            mark: None,
+            _charge: None,
+        }
     }
 
     /// The answer with a header block.
@@ -140,6 +166,82 @@ pub(crate) fn take_due(
     due
 }
 
+/// Replies that may wait for the disk before the shard takes no more input: about 20 MiB.
+const MAX_PENDING: usize = 1 << 16;
+/// How long a reply about an offline asset is delayed, because clients ask again at once.
+const DELAY: Duration = Duration::from_millis(500);
+/// The maximum number of delayed replies.
+const MAX_DELAYED: usize = 10_000;
+
+/// A reply that waits for its time.
+pub(crate) struct Delayed {
+    at: Timestamp,
+    pub account: String,
+    pub reply: Bytes,
+    pub json: Vec<u8>,
+}
+
+/// The replies of a shard that no stream or consumer holds, and the count of all that wait for the disk.
+///
+/// Invariant: an API reply counts from [`Shard::hold`] until it is dropped, wherever it is kept.
+#[derive(Default)]
+pub(crate) struct PendingReplies {
+    api_replies: Meter,
+    /// The sum of all streams' acknowledgements that wait for a sync.
+    publish_acks: usize,
+    /// The replies that wait for each removal from the disk.
+    removals: ById<ThinVec<PendingReply>>,
+    last_removal: u64,
+    /// In the order in which they are due.
+    delayed: VecDeque<Delayed>,
+}
+
+impl PendingReplies {
+    /// Whether the shard must take no more input.
+    pub fn is_full(&self) -> bool {
+        self.publish_acks + self.api_replies.total() as usize > MAX_PENDING
+    }
+
+    pub fn publish_acks(&self) -> usize {
+        self.publish_acks
+    }
+
+    /// Replaces one stream's share of the acknowledgements.
+    pub fn set_publish_acks(&mut self, share: &mut usize, count: usize) {
+        let before = std::mem::replace(share, count);
+        self.publish_acks = (self.publish_acks + count).saturating_sub(before);
+    }
+
+    fn begin_removal(&mut self) -> u64 {
+        self.last_removal += 1;
+        self.removals.insert(self.last_removal, ThinVec::new());
+        self.last_removal
+    }
+
+    /// Keeps a reply for half a second. Returns false, and keeps nothing, if too many are delayed.
+    pub fn delay(&mut self, account: &str, reply: &Bytes, json: &[u8], now: Timestamp) -> bool {
+        let has_room = self.delayed.len() < MAX_DELAYED;
+        if has_room {
+            let (account, reply, json) = (account.to_owned(), reply.clone(), json.to_vec());
+            self.delayed.push_back(Delayed { at: now.saturating_add(DELAY), account, reply, json });
+        }
+        has_room
+    }
+
+    /// The next delayed reply whose time has come.
+    pub fn pop_due(&mut self, now: Timestamp) -> Option<Delayed> {
+        self.deadline().filter(|at| *at <= now).and_then(|_| self.delayed.pop_front())
+    }
+
+    pub fn deadline(&self) -> Option<Timestamp> {
+        self.delayed.front().map(|delayed| delayed.at)
+    }
+
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(self.delayed.iter_mut().map(|delayed| &mut delayed.at));
+    }
+}
+
 impl Shard {
     /// Sends a reply when what it waits for is durable.
     pub(crate) fn hold(
@@ -148,6 +250,7 @@ impl Shard {
         mut response: PendingReply,
         out: &mut dyn Host,
     ) {
+        response._charge = Some(self.replies.api_replies.charge(1));
         let responses = match awaited {
             SyncTarget::Stream(id) | SyncTarget::Messages(id) => {
                 let removes = matches!(awaited, SyncTarget::Messages(_));
@@ -178,19 +281,14 @@ impl Shard {
                         response.announces = Some(id);
                     }
                     entry.consumer.hurry();
-                    self.hurried.push(id);
+                    self.commits.hurry(id);
                     &mut entry.responses
                 })
             }
-            SyncTarget::Removal(id) => {
-                self.removals.get_mut(&id).map(|removal| &mut removal.responses)
-            }
+            SyncTarget::Removal(id) => self.replies.removals.get_mut(&id),
         };
         match responses {
-            Some(responses) => {
-                responses.push(response);
-                self.pending_api_replies += 1;
-            }
+            Some(responses) => responses.push(response),
             None => self.send_held(response, None, out),
         }
     }
@@ -208,7 +306,7 @@ impl Shard {
         {
             entry.unannounced = false;
             if !std::mem::replace(&mut entry.queued, true) {
-                self.ready.push_back(id);
+                self.ready.push(Runnable::Consumer(id));
             }
         }
     }
@@ -220,15 +318,9 @@ impl Shard {
         failed: Option<&str>,
         out: &mut dyn Host,
     ) {
-        self.pending_api_replies = self.pending_api_replies.saturating_sub(responses.len());
         for response in responses {
             self.send_held(response, failed, out);
         }
-    }
-
-    /// Drops answers whose changes may not be durable.
-    pub(crate) fn drop_held(&mut self, responses: ThinVec<PendingReply>) {
-        self.pending_api_replies = self.pending_api_replies.saturating_sub(responses.len());
     }
 
     /// Hides a stream's directory at once, and removes it in a job; returns what a reply must wait for.
@@ -241,71 +333,77 @@ impl Shard {
     /// files are unlinked afterwards, which may take seconds.
     pub(crate) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> SyncTarget {
         let unlinking = Some(Arc::new(disk.split_off_removals())).filter(|job| !job.is_empty());
-        let id = self.add_removal(account, unlinking);
-        self.jobs.push_back(Job::disk(Owner::Shard(id), disk));
+        let id = self.replies.begin_removal();
+        self.spawn_removal(JobClass::Sync, (account.to_owned(), id), disk, unlinking);
         SyncTarget::Removal(id)
-    }
-
-    fn add_removal(&mut self, account: &str, unlinking: Option<Arc<DiskJob>>) -> u64 {
-        let id = self.next_id();
-        self.removals.insert(
-            id,
-            Removal { account: account.to_owned(), responses: Default::default(), unlinking },
-        );
-        id
     }
 
     /// Records a removal from a directory; returns what a reply must wait for. All removals from one directory until
     /// the next commit share a sync.
     pub(crate) fn keep_removed(&mut self, account: &str, dir: PathBuf) -> SyncTarget {
-        if let Some(id) = self.vacated.get(&dir) {
-            return SyncTarget::Removal(*id);
-        }
-        let id = self.add_removal(account, None);
-        self.vacated.insert(dir, id);
-        SyncTarget::Removal(id)
+        let new = || (account.to_owned(), self.replies.begin_removal());
+        SyncTarget::Removal(self.commits.vacate(dir, new))
     }
 
-    /// Queues syncs of the directories from which entries were removed.
-    pub(crate) fn sync_vacated(&mut self) {
-        for (dir, id) in std::mem::take(&mut self.vacated) {
-            let mut sync = DiskJob::default();
-            sync.sync_dir(self.disk.clone(), dir);
-            self.jobs.push_back(Job::disk(Owner::Shard(id), Arc::new(sync)));
-        }
+    /// Queues the sync of a directory from which entries were removed.
+    pub(super) fn sync_vacated(&mut self, dir: PathBuf, vacated: Vacated) {
+        let mut sync = DiskJob::default();
+        sync.sync_dir(self.disk.clone(), dir);
+        self.spawn_removal(JobClass::Sync, vacated, Arc::new(sync), None);
     }
 
-    /// Handles a finished removal job.
-    pub(crate) fn end_removal(&mut self, id: u64, job: &Job, out: &mut dyn Host) {
-        let Some(Removal { account, responses, unlinking }) = self.removals.remove(&id) else {
-            return;
-        };
-        let failed = job.failure();
-        // The account's whole directory may have been removed.
-        let failed = failed.filter(|error| error.kind() != std::io::ErrorKind::NotFound);
-        let failed = failed.map(|error| error.to_string());
-        if let Some(error) = &failed {
-            out.log(
-                crate::shard::Level::Warn,
-                &format!("Could not remove a stream or consumer of '{account}': {error}"),
-            );
-        }
-        if let Some(unlinking) = unlinking.filter(|_| failed.is_none()) {
-            let id = self.add_removal(&account, None);
-            self.removal_jobs.push_job(&account, Job::disk(Owner::Removal(id), unlinking));
-        }
-        // Until its last removal the account's directory is not empty, and may take long to list.
-        if !self.removal_jobs.has_queued(&account) {
-            self.remove_empty_account(&account, out);
-        }
-        self.release(responses, failed.as_deref(), out);
+    /// Runs `disk`, sends the replies that wait for the removal, and then runs `unlinking`.
+    fn spawn_removal(
+        &mut self,
+        class: JobClass,
+        (account, id): Vacated,
+        disk: Arc<DiskJob>,
+        unlinking: Option<Arc<DiskJob>>,
+    ) {
+        let run = move || disk.run().err().map(|failure| failure.error());
+        self.spawn(class, &account.clone(), run, move |shard, failed, _, out| {
+            // The account's whole directory may have been removed.
+            let failed = failed.filter(|error| error.kind() != io::ErrorKind::NotFound);
+            let failed = failed.map(|error| error.to_string());
+            if let Some(error) = &failed {
+                let text = format!("Could not remove a stream or consumer of '{account}': {error}");
+                out.log(Level::Warn, &text);
+            } else if let Some(unlinking) = unlinking {
+                shard.spawn_removal(JobClass::Unlink, (account.clone(), id), unlinking, None);
+            }
+            // Until its last removal the account's directory is not empty, and may take long to list.
+            if !shard.jobs.has_unlinks(&account) {
+                shard.remove_empty_account(&account, out);
+            }
+            let responses = shard.replies.removals.remove(&id).unwrap_or_default();
+            shard.release(responses, failed.as_deref(), out);
+        });
     }
 }
 
-/// Streams or consumers that are being removed from the disk.
-pub(crate) struct Removal {
-    account: String,
-    responses: ThinVec<PendingReply>,
-    /// What removes the files once their directory is durably hidden.
-    unlinking: Option<Arc<DiskJob>>,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acknowledgements_and_api_replies_share_one_limit() {
+        let (mut replies, mut share) = (PendingReplies::default(), 0);
+        replies.set_publish_acks(&mut share, MAX_PENDING + 1);
+        replies.set_publish_acks(&mut share, MAX_PENDING);
+        assert!(!replies.is_full());
+        let held = replies.api_replies.charge(1);
+        assert!(replies.is_full());
+        drop(held);
+        assert!(!replies.is_full());
+    }
+
+    #[test]
+    fn delayed_replies_are_bounded_and_leave_when_due() {
+        let (mut replies, now) = (PendingReplies::default(), Timestamp::ZERO);
+        let kept = (0..=MAX_DELAYED).filter(|_| replies.delay("A", &Bytes::new(), b"{}", now));
+        assert_eq!(kept.count(), MAX_DELAYED);
+        assert!(replies.pop_due(now).is_none());
+        let due = std::iter::from_fn(|| replies.pop_due(now.saturating_add(DELAY)));
+        assert_eq!(due.count(), MAX_DELAYED);
+    }
 }

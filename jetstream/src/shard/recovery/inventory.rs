@@ -3,7 +3,6 @@
 use super::paths;
 use crate::config::{ConsumerMeta, StreamMeta};
 use crate::disk::remove_dir_if_exists;
-use crate::shard::scheduler::job::Task;
 use crate::shard::{Host, Level, Shard, StreamEntry};
 use std::collections::BTreeSet;
 use std::io;
@@ -106,7 +105,7 @@ impl Shard {
             let failed = disk.sync_dir(&parent).err();
             Vec::from_iter(failed.map(|e| format!("Could not sync {}: {e}", parent.display())))
         };
-        self.start_closing(account, stream, Task::new(sync));
+        self.start_closing(account, stream, sync);
         Ok(())
     }
 

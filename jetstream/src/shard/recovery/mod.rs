@@ -6,8 +6,8 @@ pub(crate) mod open;
 pub(crate) mod paths;
 
 use super::assets::offline::{OfflineStream, StoredConsumer};
-use super::scheduler::job::Phase;
 use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
+use super::scheduler::store_queue::Phase;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::disk::remove_dir_if_exists;
 use crate::store::error::StoreError;

@@ -12,8 +12,9 @@ use super::paths;
 use crate::config::{StorageType, StreamConfig, StreamMeta};
 use crate::disk::{SharedDisk, remove_dir_if_exists};
 use crate::shard::catalog::Catalog;
-use crate::shard::scheduler::job::Task;
+use crate::shard::scheduler::job::JobClass;
 use crate::shard::{AccountSpec, ParallelFor, Secrets, Settings, Shard, ShardId};
+use crate::shard::{Level, TaskEvent};
 use crate::util::time::{DateTime, Timestamp};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -145,12 +146,13 @@ impl Shard {
             self.catalog.assignments().assign(account, config);
             let create = self.store_creator(account, config, created.to_timestamp(), now);
             self.created_ahead.insert(key.clone(), StreamMeta { created, config: config.clone() });
-            let task = Task::new(move || Opened::stream(&owner, wanted, create(), now));
-            self.start_opening(key, task);
+            self.start_opening(JobClass::Short, key, move || {
+                Opened::stream(&owner, wanted, create(), now)
+            });
             return true;
         }
         let files = OwnedFiles::of(self);
-        let task = Task::new(move || {
+        self.start_opening(JobClass::Long, key, move || {
             let files = files.as_files();
             let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
             // `host_stream` deals with files that are unreadable, or belong to another stream of this name.
@@ -162,8 +164,35 @@ impl Shard {
             let store = files.reopen(&owner, &meta, &wanted, is_replica, now);
             Opened::stream(&owner, wanted, store, now)
         });
-        self.start_opening(key, task);
         true
+    }
+
+    fn start_opening(
+        &mut self,
+        class: JobClass,
+        key: (String, String),
+        open: impl FnOnce() -> Opened + Send + 'static,
+    ) {
+        self.opening.insert(key.clone(), None);
+        self.spawn(class, &key.0.clone(), open, |shard, opened, _, _| {
+            shard.for_cluster.tasks.push_back(TaskEvent::Ready(key.0.clone(), key.1.clone()));
+            shard.opening.insert(key, Some(opened));
+        });
+    }
+
+    /// Starts a job that closes a stream's files, and returns warnings for the log.
+    pub(crate) fn start_closing(
+        &mut self,
+        account: &str,
+        stream: &str,
+        close: impl FnOnce() -> Vec<String> + Send + 'static,
+    ) {
+        let key = (account.to_owned(), stream.to_owned());
+        self.opening.insert(key.clone(), None);
+        self.spawn(JobClass::Long, account, close, move |shard, warnings, _, out| {
+            shard.opening.remove(&key);
+            warnings.iter().for_each(|warning| out.log(Level::Warn, warning));
+        });
     }
 
     /// Whether [`Shard::open_ahead`] is creating a stream that is not hosted yet.

@@ -9,10 +9,11 @@ use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{AlwaysInterested, Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
 use crate::shard::assets::consumers::unsubscribe;
 use crate::shard::assets::retention::Release;
-use crate::shard::commit::group_commit::{Job, Owner};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::recovery::files::open_consumer;
-use crate::shard::scheduler::job::Cost;
+use crate::shard::scheduler::job::JobClass;
+use crate::shard::scheduler::store_jobs::Cost;
+use crate::shard::scheduler::store_jobs::Moment;
 use crate::shard::{ClientId, ConsumerEntry, Handover, Host, Level, Outgoing, Shard, StreamEntry};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -214,9 +215,10 @@ impl Shard {
             }
             let start = self.successor_of(id, true, now);
             let search = move |store: &mut dyn Store| start?(store);
-            return self.lend_to_catch_up(
-                Cost::Grows,
+            return self.spawn_to_catch_up(
                 stream,
+                Cost::Grows,
+                Moment::AfterFirstRound,
                 search,
                 move |engine, made, now, out| {
                     let led = match made {
@@ -373,10 +375,10 @@ impl Shard {
         match write {
             Ok(write) => {
                 // No reply waits for this write.
-                let owner = Owner::Shard(self.next_id());
+
                 if let Some((stream_entry, write)) = self.streams.get_mut(&stream).zip(write) {
                     stream_entry.saving.record_write(id, &write);
-                    self.jobs.push_back(Job::disk(owner, write));
+                    self.spawn(JobClass::Sync, "", move || drop(write.run()), |_, (), _, _| {});
                 }
             }
             Err(error) => out.log(
@@ -487,7 +489,7 @@ impl Shard {
         mark: u64,
         encode: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) {
-        self.compute(account, encode, move |engine, encoded| {
+        self.spawn(JobClass::Long, &account, encode, move |engine, encoded, _, _| {
             engine.for_cluster.tasks.push_back(TaskEvent::Encoded(mark, encoded));
         });
     }
@@ -498,10 +500,11 @@ impl Shard {
         let place =
             self.place_of_consumer(id).filter(|_| encoded.len() > LARGE_STATE * ENTRY_BYTES);
         let (Some((account, ..)), encoded) = (place, encoded.clone()) else { return false };
-        self.compute(
-            account,
+        self.spawn(
+            JobClass::Long,
+            &account,
             move || DecodedState::of(&encoded),
-            move |engine, decoded| {
+            move |engine, decoded, _, _| {
                 engine.for_cluster.tasks.push_back(TaskEvent::Decoded(mark, decoded));
             },
         );

@@ -9,7 +9,7 @@ use crate::consumer::{AlwaysInterested, Consumer};
 use crate::disk::DiskJob;
 use crate::shard::assets::consumers::unsubscribe;
 use crate::shard::recovery::files::open_consumer;
-use crate::shard::scheduler::job::Cost;
+use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{Handover, Host, Shard, TaskEvent};
 use crate::store::error::{StoreError, StoreResult};
 use crate::util::time::Timestamp;
@@ -115,7 +115,7 @@ impl Shard {
         entry.saving.tasks.push(id);
         let (account, cost) =
             (entry.account.clone(), if is_large { Cost::Grows } else { Cost::Waits });
-        self.run_at(cost, account, save, move |engine, saved, out| {
+        self.spawn(cost.class(), &account, save, move |engine, saved, _, out| {
             if let Some(entry) = engine.streams.get_mut(&stream) {
                 entry.saving.tasks.retain(|consumer| *consumer != id);
             }

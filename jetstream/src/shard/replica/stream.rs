@@ -7,7 +7,7 @@ use crate::api::error::{ApiError, ErrorKind};
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::StorageType;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
-use crate::shard::scheduler::job::Cost;
+use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{Host, Shard, StreamEntry, TaskEvent};
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
@@ -171,7 +171,7 @@ impl Shard {
             engine.notify_ready(id);
         };
         self.stream(id).is_some_and(must_sync)
-            && self.with_leased_store_at(Cost::Waits, id, |store| store.sync(), replicate)
+            && self.spawn_on_store(id, Cost::Waits, |store| store.sync(), replicate)
     }
 
     /// Starts a task that syncs a stream in files and, if that succeeds, runs `then`. Returns whether it did;
@@ -179,7 +179,7 @@ impl Shard {
     pub fn spawn_sync(&mut self, id: u64, then: impl FnOnce() + Send + 'static) -> bool {
         let sync = move |store: &mut dyn Store| _ = store.sync().map(|_| then());
         self.stream(id).is_some_and(|stream| stream.config().storage == StorageType::File)
-            && self.with_leased_store_at(Cost::Waits, id, sync, move |engine, (), _, _| {
+            && self.spawn_on_store(id, Cost::Waits, sync, move |engine, (), _, _| {
                 engine.notify_ready(id);
             })
     }
@@ -192,9 +192,9 @@ impl Shard {
         mark: u64,
         write: impl FnOnce() -> bool + Send + 'static,
     ) -> bool {
-        self.with_leased_store_at(
-            Cost::Waits,
+        self.spawn_on_store(
             id,
+            Cost::Waits,
             |_| write(),
             move |engine, is_written, _, _| {
                 engine.for_cluster.tasks.push_back(TaskEvent::Saved(mark, is_written));
@@ -206,12 +206,17 @@ impl Shard {
     /// [`can_apply`](Shard::can_apply). Must be called only while it can.
     pub fn spawn_repair(&mut self, id: u64, repairs: Repairs) {
         let repair = move |store: &mut dyn Store| (repairs.apply_to(store), repairs);
-        self.with_leased_store(id, repair, move |engine, (result, repairs), _, _| {
-            if let Some(entry) = engine.streams.get_mut(&id) {
-                entry.stream.repaired(&repairs, &result);
-                entry.changed = Some(Box::new(Changed::Repaired(result)));
-            }
-        });
+        self.spawn_on_store(
+            id,
+            self.cost_by_size(id),
+            repair,
+            move |engine, (result, repairs), _, _| {
+                if let Some(entry) = engine.streams.get_mut(&id) {
+                    entry.stream.repaired(&repairs, &result);
+                    entry.changed = Some(Box::new(Changed::Repaired(result)));
+                }
+            },
+        );
     }
 
     /// How many messages the task of [`Shard::spawn_repair`] has put back.
@@ -351,7 +356,7 @@ impl Shard {
         id: u64,
         remove: impl FnOnce(&mut dyn Store) -> Changed + Send + 'static,
     ) {
-        self.with_leased_store(id, remove, move |engine, removed, _, _| {
+        self.spawn_on_store(id, self.cost_by_size(id), remove, move |engine, removed, _, _| {
             if let Some(entry) = engine.streams.get_mut(&id) {
                 entry.changed = Some(Box::new(removed));
             }
@@ -414,7 +419,7 @@ impl Shard {
             store.update_config(config, now)?;
             store.sync()
         };
-        self.with_leased_store(id, update, move |engine, updated, now, out| {
+        self.spawn_on_store(id, self.cost_by_size(id), update, move |engine, updated, now, out| {
             if let Some((stream, error)) = engine.replica(id).zip(updated.err()) {
                 stream.limits_failed(error, now);
             }
@@ -426,7 +431,7 @@ impl Shard {
     /// Starts a task that reads a replica, which applies nothing meanwhile. Must be called only while
     /// the stream [`can_apply`](Shard::can_apply).
     pub fn read_in_task(&mut self, id: u64, read: impl FnOnce(&mut dyn Store) + Send + 'static) {
-        self.with_leased_store_at(Cost::Waits, id, read, |_, (), _, _| {});
+        self.spawn_on_store(id, Cost::Waits, read, |_, (), _, _| {});
     }
 
     /// Whether clients may purge a stream, or delete one of its messages.

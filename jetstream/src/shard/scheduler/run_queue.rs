@@ -1,19 +1,21 @@
-//! Work that needs the engine and is too long for one turn. It is done one bounded part at a time, between the turns
-//! of consumers.
+//! Steps: work that needs the shard and is too long for one turn. It is done one bounded step at a
+//! time, in turns with the deliveries of consumers.
 
 use crate::shard::{Host, Shard};
+use crate::stream::DirectGet;
 use crate::util::time::Timestamp;
+use std::collections::VecDeque;
 
-/// The maximum number of consumers that one part starts, stops or deletes.
+/// The maximum number of consumers that one step starts, stops or deletes.
 pub(crate) const MAX_CONSUMERS_PER_TURN: usize = 32;
 
-/// The outcome of one part.
+/// The outcome of one step.
 pub(crate) enum Progress<T> {
     /// The work is finished.
     Done(T),
-    /// Another part follows.
+    /// Another step follows.
     More,
-    /// The next part needs the store of this suspended stream, which a task has.
+    /// The next step needs the store of this suspended stream, which a job has.
     AwaitsStore(u64),
 }
 
@@ -21,20 +23,76 @@ pub(crate) enum Progress<T> {
 pub(crate) type NextStep =
     Box<dyn FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<()> + Send>;
 
+/// Work for one turn. An id may outlive its asset, and then finds nothing.
+pub(crate) enum Runnable {
+    /// A consumer has something to deliver.
+    Consumer(u64),
+    /// A stream has unfinished work, or input that waits.
+    Stream(u64),
+    /// A snapshot has something to send.
+    Snapshot(u64),
+    /// The rest of the reply to a direct get of a stream.
+    DirectGet(u64, Box<DirectGet>),
+    Step(NextStep),
+}
+
+/// The work that waits for a turn.
+///
+/// Invariant: it is served first in, first out, so all that is queued now has had its turn once
+/// [`RunQueue::served`] has reached the present [`RunQueue::queued`].
+#[derive(Default)]
+pub(crate) struct RunQueue {
+    ready: VecDeque<Runnable>,
+    served: u64,
+}
+
+impl RunQueue {
+    pub fn push(&mut self, runnable: Runnable) {
+        self.ready.push_back(runnable);
+    }
+
+    /// Moves work here that was parked at a stream.
+    pub fn wake(&mut self, parked: &mut Vec<Runnable>) {
+        self.ready.extend(parked.drain(..));
+    }
+
+    pub fn pop(&mut self) -> Option<Runnable> {
+        self.ready.pop_front().inspect(|_| self.served += 1)
+    }
+
+    pub fn len(&self) -> usize {
+        self.ready.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.ready.is_empty()
+    }
+
+    /// How many were ever taken.
+    pub fn served(&self) -> u64 {
+        self.served
+    }
+
+    /// How many were ever queued.
+    pub fn queued(&self) -> u64 {
+        self.served + self.ready.len() as u64
+    }
+}
+
 impl Shard {
-    /// Calls `part` now, and then once in each turn until it is done. `then` gets the result.
+    /// Calls `step` now, and then once in each turn until it is done. `then` gets the result.
     pub(crate) fn in_steps<T>(
         &mut self,
-        mut part: impl FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<T> + Send + 'static,
+        mut step: impl FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<T> + Send + 'static,
         then: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
         let mut then = Some(then);
-        let next: NextStep = Box::new(move |engine, now, out| match part(engine, now, out) {
+        let next: NextStep = Box::new(move |shard, now, out| match step(shard, now, out) {
             Progress::Done(result) => {
                 if let Some(then) = then.take() {
-                    then(engine, result, now, out);
+                    then(shard, result, now, out);
                 }
                 Progress::Done(())
             }
@@ -49,27 +107,41 @@ impl Shard {
         &mut self,
         step: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
     ) {
-        let (id, mut step) = (self.next_id(), Some(step));
-        let next: NextStep = Box::new(move |engine, now, out| {
-            step.take().into_iter().for_each(|step| step(engine, now, out));
+        let mut step = Some(step);
+        self.ready.push(Runnable::Step(Box::new(move |shard, now, out| {
+            step.take().into_iter().for_each(|step| step(shard, now, out));
             Progress::Done(())
-        });
-        self.unfinished.insert(id, next);
-        self.ready.push_back(id);
+        })));
     }
 
-    /// Does one part, and queues the next one.
+    /// Does one step, and queues the next one.
     pub(crate) fn run_step(&mut self, mut next: NextStep, now: Timestamp, out: &mut dyn Host) {
         let awaited = match next(self, now, out) {
             Progress::Done(()) => return,
             Progress::More => None,
             Progress::AwaitsStore(stream) => Some(stream),
         };
-        let id = self.next_id();
-        self.unfinished.insert(id, next);
         match awaited.and_then(|stream| self.streams.get_mut(&stream)) {
-            Some(entry) => entry.waiting.push(id),
-            None => self.ready.push_back(id),
+            Some(entry) => entry.parked.push(Runnable::Step(next)),
+            None => self.ready.push(Runnable::Step(next)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn woken_work_goes_last_and_every_turn_is_counted() {
+        let (mut queue, mut parked) = (RunQueue::default(), vec![Runnable::Consumer(2)]);
+        queue.push(Runnable::Stream(1));
+        queue.wake(&mut parked);
+        assert!(parked.is_empty());
+        assert!(matches!(queue.pop(), Some(Runnable::Stream(1))));
+        assert_eq!((queue.served(), queue.queued()), (1, 2));
+        assert!(matches!(queue.pop(), Some(Runnable::Consumer(2))));
+        assert!(queue.pop().is_none());
+        assert_eq!((queue.served(), queue.queued()), (2, 2));
     }
 }

@@ -7,7 +7,9 @@
 //! have waited for one of its tasks go before the next ([`StreamEntry::can_lend_to_reader`]). Only a get for the last messages of
 //! several subjects keeps the store, for at most 1,024 messages: its reply must be of one moment.
 
-use super::job::Cost;
+use super::run_queue::Runnable;
+use super::store_jobs::Cost;
+use super::store_queue::Input;
 use crate::shard::{ClientId, Host, Incoming, Outgoing, Shard, StreamEntry, Target};
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};
@@ -29,7 +31,7 @@ enum Reader {
     /// The message whose turn it is.
     Message,
     /// A consumer, or the rest of a direct get. It waits in the engine's queue.
-    Reader,
+    Queued,
     /// The cluster, which applies, reviews or copies messages after each turn of the engine.
     Replica,
 }
@@ -44,7 +46,7 @@ pub(crate) struct ReaderQueue {
     readers_first_until: Option<u64>,
     /// The replica has been refused, and has not had a try with a free store since.
     is_replica_refused: bool,
-    /// The stream's entries in [`Shard::direct_gets`].
+    /// The stream's [`Runnable::DirectGet`]s.
     unfinished_gets: usize,
 }
 
@@ -96,7 +98,7 @@ impl Shard {
             store.prefetch(&access);
             access
         };
-        self.with_leased_store_at(Cost::Waits, id, load, move |engine, access, _, _| {
+        self.spawn_on_store(id, Cost::Waits, load, move |engine, access, _, _| {
             let Some(entry) = engine.streams.get_mut(&id) else { return };
             let prefetched = &mut entry.readers.prefetched;
             prefetched.truncate(MAX_PREFETCHED - 1);
@@ -106,11 +108,11 @@ impl Shard {
     }
 
     /// Queues a reader of stream `id` that may still need a task.
-    fn queue_reader(&mut self, id: u64, reader: u64) {
-        self.ready.push_back(reader);
+    fn queue_reader(&mut self, id: u64, reader: Runnable) {
+        self.ready.push(reader);
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.can_lend_to_reader());
         if let Some(until) = entry.and_then(|entry| entry.readers.readers_first_until.as_mut()) {
-            *until = self.served + self.ready.len() as u64;
+            *until = self.ready.queued();
         }
     }
 
@@ -122,7 +124,7 @@ impl Shard {
         message: Incoming,
     ) -> Option<Incoming> {
         if self.prefetches_for(id, &message) {
-            self.keep_first(id, target, message);
+            self.queue_first(id, Input::message(target, "", message, &crate::shard::NoRequester));
             return None;
         }
         Some(message)
@@ -154,7 +156,7 @@ impl Shard {
         let Some(entry) = self.streams.get_mut(&id) else { return true };
         let can_lend = can_apply
             && entry.can_lend_to_reader()
-            && entry.readers.readers_first_until <= Some(self.served);
+            && entry.readers.readers_first_until <= Some(self.ready.served());
         entry.readers.is_replica_refused = !can_lend;
         !can_lend || self.prefetch(id, access, Reader::Replica)
     }
@@ -172,22 +174,17 @@ impl Shard {
         let Some(entry) = stream_entry.consumers.get_mut(&consumer) else { return };
         let stream = entry.stream;
         let Some(read) = can_lend.then(|| entry.consumer.take_slow_read()).flatten() else {
-            return self.queue_reader(stream, consumer);
+            return self.queue_reader(stream, Runnable::Consumer(consumer));
         };
         let search = move |store: &mut dyn Store| (read.run(store), read);
-        self.with_leased_store_at(
-            Cost::Waits,
-            stream,
-            search,
-            move |engine, (next, read), _, _| {
-                let Some(stream_entry) = engine.streams.get_mut(&stream) else { return };
-                stream_entry.end_borrowing(Reader::Reader);
-                if let Some((entry, next)) = stream_entry.consumers.get_mut(&consumer).zip(next) {
-                    entry.consumer.end_slow_read(&read, next);
-                }
-                engine.ready.push_back(consumer);
-            },
-        );
+        self.spawn_on_store(stream, Cost::Waits, search, move |engine, (next, read), _, _| {
+            let Some(stream_entry) = engine.streams.get_mut(&stream) else { return };
+            stream_entry.end_borrowing(Reader::Queued);
+            if let Some((entry, next)) = stream_entry.consumers.get_mut(&consumer).zip(next) {
+                entry.consumer.end_slow_read(&read, next);
+            }
+            engine.ready.push(Runnable::Consumer(consumer));
+        });
     }
 
     /// A direct get; `subject` is the one at the end of the request's.
@@ -211,14 +208,12 @@ impl Shard {
         self.send_direct(id, get, Reader::Message, out);
     }
 
-    /// Resumes an unfinished answer. False if `rest` is none.
-    pub(crate) fn resume_direct(&mut self, rest: u64, out: &mut dyn Host) -> bool {
-        let Some((id, get)) = self.direct_gets.remove(&rest) else { return false };
+    /// Resumes an unfinished reply.
+    pub(crate) fn resume_direct(&mut self, id: u64, get: DirectGet, out: &mut dyn Host) {
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.readers.unfinished_gets = entry.readers.unfinished_gets.saturating_sub(1);
         }
-        self.send_direct(id, get, Reader::Reader, out);
-        true
+        self.send_direct(id, get, Reader::Queued, out);
     }
 
     /// Sends the reply to a direct get, a bounded part at a time.
@@ -246,11 +241,11 @@ impl Shard {
         if get.is_done() {
             return;
         }
-        let rest = self.next_id();
+
         let Some(entry) = self.streams.get_mut(&id) else { return };
-        self.direct_gets.insert(rest, (id, get));
+        let rest = Runnable::DirectGet(id, Box::new(get));
         entry.readers.unfinished_gets += 1;
-        if entry.is_busy() { entry.waiting.push(rest) } else { self.queue_reader(id, rest) }
+        if entry.is_busy() { entry.parked.push(rest) } else { self.queue_reader(id, rest) }
     }
 
     /// Starts a task for the next lookup of a direct get: a short one, and a long one if that gives up.
@@ -262,7 +257,7 @@ impl Shard {
             Cost::Grows => (Some(get.read(store)), get),
             _ => (briefly(store, |store| get.read(store)), get),
         };
-        self.with_leased_store_at(cost, id, read, move |engine, (reading, mut get), _, out| {
+        self.spawn_on_store(id, cost, read, move |engine, (reading, mut get), _, out| {
             let Some(entry) = engine.streams.get_mut(&id) else { return };
             let Some(reading) = reading else {
                 return engine.spawn_get(id, get, Cost::Grows, borrower);

@@ -77,7 +77,7 @@ fn requests_that_wait_behind_a_deletion_are_answered_in_order() {
     let infos = bench.json_to("info");
     assert_eq!(infos.iter().filter(|info| info["state"]["consumer_count"] == 0).count(), 20);
     assert!(bench.sent_to("lost").is_empty());
-    assert_eq!((bench.engine.busy, bench.engine.waiting_bytes), (0, 0));
+    assert_eq!((bench.engine.backlog.queue_count(), bench.engine.backlog.bytes()), (0, 0));
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn no_request_overtakes_those_that_waited_for_a_deletion() {
     assert_eq!(bench.create("s", "")["did_create"], true);
     assert_eq!(code(&bench.json_to("again")[0]), 10059);
     assert_eq!(bench.request("s", "x"), r#"{"stream":"s","seq":1}"#);
-    assert_eq!(bench.engine.waiting_bytes, 0);
+    assert_eq!(bench.engine.backlog.bytes(), 0);
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn many_consumers_are_backed_up_and_restored_in_parts() {
             r#"{"deliver_subject":"*"}"#,
         );
         assert_eq!(
-            (bench.sent_to("refused").len(), bench.engine.busy),
+            (bench.sent_to("refused").len(), bench.engine.backlog.queue_count()),
             (1, 0),
             "nothing is copied"
         );
@@ -319,7 +319,7 @@ fn many_consumers_are_backed_up_and_restored_in_parts() {
         assert_eq!(restored["state"]["consumer_count"], CONSUMERS, "{restored}");
         assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 1);
         assert_eq!(bench.api("CONSUMER.INFO.s.c299", "")["num_ack_pending"], 1);
-        assert_eq!((bench.engine.busy, bench.engine.waiting_bytes), (0, 0));
+        assert_eq!((bench.engine.backlog.queue_count(), bench.engine.backlog.bytes()), (0, 0));
     }
 }
 

@@ -390,7 +390,7 @@ fn jobs_create_the_files_of_streams_and_consumers() {
 #[test]
 fn requests_about_a_stream_wait_in_order_while_its_files_are_created() {
     let mut watched = Watched::new();
-    let long = format!(r#"{{"name":"S"{}}}"#, " ".repeat(crate::shard::scheduler::job::LONG_BODY));
+    let long = format!(r#"{{"name":"S"{}}}"#, " ".repeat(crate::shard::api::dispatch::LONG_BODY));
     let requests = [
         ("STREAM.CREATE.S", long.as_str(), 0),
         ("STREAM.CREATE.S", long.as_str(), 0),
@@ -413,8 +413,8 @@ fn requests_about_a_stream_wait_in_order_while_its_files_are_created() {
         assert_eq!(codes.collect::<Vec<_>>(), [*expected], "{n}: {call}");
     }
     assert_eq!(watched.bench.api("STREAM.INFO.T", "")["config"]["max_msgs"], 3);
-    assert_eq!(watched.bench.engine.waiting_bytes, 0);
-    assert!(watched.bench.engine.waiting_by_name.is_empty());
+    assert_eq!(watched.bench.engine.backlog.bytes(), 0);
+    assert!(!watched.bench.engine.backlog.has_names());
 }
 
 #[test]
@@ -429,7 +429,7 @@ fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {
     watched.settle();
     let engine = &watched.bench.engine;
     assert!(engine.streams.values().next().is_none() && !engine.catalog.is_assigned("$G", "S"));
-    assert_eq!(engine.waiting_bytes, 0);
+    assert_eq!(engine.backlog.bytes(), 0);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! they answered survives a power loss.
 
 use super::*;
+use crate::shard::scheduler::job::JobClass;
 
 /// A server with a stream in files that has messages and a consumer, and one in memory.
 fn bench(disk: &Arc<SimDisk>) -> Bench {
@@ -66,7 +67,7 @@ fn requests_wait_for_the_disk_beside_the_engine() {
             bench.finish(&jobs);
             jobs = bench.start_commit();
             // The power fails before the files of a deleted stream are unlinked.
-            jobs.retain(|job| !matches!(job.owner, commit::group_commit::Owner::Removal(_)));
+            jobs.retain(|job| job.class() != JobClass::Unlink);
         }
         let response = bench.got("answer").concat();
         assert!(

@@ -1,7 +1,6 @@
 //! Commits whose disk work is done while the engine goes on.
 
 use super::*;
-use crate::shard::commit::group_commit::Owner;
 
 impl Bench {
     pub(super) fn start_commit(&mut self) -> Vec<Job> {
@@ -11,9 +10,7 @@ impl Bench {
 
     /// Runs the tasks that create files, and none of the syncs that follow.
     pub(super) fn create_files(&mut self) {
-        let is_task = |job: &Job| matches!(job.owner, Owner::LongWork(_));
-        while let Some(at) = self.engine.jobs.iter().position(is_task) {
-            let task = self.engine.jobs.remove(at).expect("found");
+        while let Some(task) = self.engine.jobs.pop_short() {
             self.finish(&[task]);
         }
     }

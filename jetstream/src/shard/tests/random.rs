@@ -22,7 +22,7 @@ impl Bench {
         for entry in
             self.engine.streams.values().flat_map(|stream_entry| stream_entry.consumers.values())
         {
-            assert!(self.engine.streams.contains_key(&entry.stream));
+            assert!(self.engine.streams.get(&entry.stream).is_some());
         }
     }
 }
@@ -30,7 +30,7 @@ impl Bench {
 fn run(seed: u64, steps: usize) {
     let disk = Arc::new(SimDisk::new(seed));
     let mut bench = Bench::on(disk.clone());
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let mut choose = |count: usize| usize::try_from(random.next() % count as u64).unwrap_or(0);
     let mut choices = Choices(&mut choose);
     for step in 0..steps {

@@ -2,6 +2,7 @@
 //! for that stream waits its turn.
 
 use super::*;
+use crate::shard::scheduler::job::JobClass;
 
 /// A stream of 1,200 messages on 600 subjects, with its first task taken and not run.
 fn lease(request: &str, body: &str) -> (Bench, Job) {
@@ -22,7 +23,7 @@ fn take_job(bench: &mut Bench) -> Option<Job> {
     let Bench { engine, world, now, .. } = bench;
     engine.start_commit(*now, world);
     while let Some(job) = engine.next_job() {
-        if matches!(job.owner, commit::group_commit::Owner::LongWork(_)) {
+        if matches!(job.class(), JobClass::Short | JobClass::Long) {
             return Some(job);
         }
         job.run();
@@ -130,8 +131,8 @@ fn an_account_is_purged_while_its_stream_is_lent() {
     bench.engine.remove_account("$G", bench.now, &mut bench.world);
     bench.end(&job);
     assert!(bench.sent_to("stored").is_empty());
-    assert_eq!(bench.engine.busy, 0);
-    assert_eq!(bench.engine.waiting_bytes, 0);
+    assert_eq!(bench.engine.backlog.queue_count(), 0);
+    assert_eq!(bench.engine.backlog.bytes(), 0);
 }
 
 #[test]
@@ -191,7 +192,7 @@ fn a_store_is_lent_for_its_upkeep_when_somebody_does_it() {
     bench.publish_in("$G", "s", "before", "", "x");
     let Bench { engine, .. } = &mut bench;
     let maintenance = std::iter::from_fn(|| engine.next_job())
-        .find(|job| matches!(job.owner, commit::group_commit::Owner::Maintenance(_)))
+        .find(|job| job.class() == JobClass::Maintenance)
         .expect("the upkeep is a job");
     bench.publish_in("$G", "s", "meanwhile", "", "x");
     assert!(bench.sent_to("meanwhile").is_empty());
@@ -216,7 +217,7 @@ fn others_are_served_while_a_batch_is_synced() {
     bench.publish_in("$G", "other", "served", "", "x");
     let Bench { engine, .. } = &mut bench;
     let sync = engine.next_job().expect("the batch is synced by a job");
-    assert!(matches!(sync.owner, commit::group_commit::Owner::Batch(_)));
+    assert_eq!(sync.class(), JobClass::Sync);
     while take_job(&mut bench).is_some() {}
     assert_eq!(bench.sent_to("served"), [r#"{"stream":"other","seq":1}"#]);
     assert!(bench.sent_to("later").is_empty());

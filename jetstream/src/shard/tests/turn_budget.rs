@@ -483,7 +483,7 @@ fn batches_take_short_turns() {
             r#"{"stream":"s","seq":2200,"batch":"b","count":1000}"#
         );
         assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 2_200);
-        assert_eq!(bench.engine.busy, 0);
+        assert_eq!(bench.engine.backlog.queue_count(), 0);
     }
 }
 

@@ -1,0 +1,225 @@
+//! The jobs that no thread has taken yet, and the order in which threads get them.
+
+use super::job::{Job, JobClass};
+use crate::util::time::Timestamp;
+use std::collections::VecDeque;
+
+/// Long jobs that run at once, and as many unlinks. The other threads stay free to sync streams.
+const MAX_LONG: usize = 2;
+/// Jobs that may start while a long one could.
+const MAX_AHEAD_OF_LONG: usize = 8;
+/// State writes and archive reads that run at once: a thousand must not hold up syncs.
+const MAX_WRITING: usize = 3;
+/// Stores that run their maintenance at once.
+const MAX_MAINTENANCE: usize = 2;
+
+/// Syncs and short jobs go first, because publishers wait for them. Then come writes, maintenance,
+/// long jobs and unlinks. A server that is short of processor time always has a sync to start, so
+/// now and then a long job or an unlink goes ahead.
+///
+/// Invariant: no class has more jobs running than its limit, provided that each job that was taken
+/// is reported to [`JobQueue::finished`].
+#[derive(Default)]
+pub(crate) struct JobQueue {
+    short: VecDeque<Job>,
+    writes: VecDeque<Job>,
+    writing: usize,
+    /// Streams whose maintenance is due, and since when. Their jobs are made when a thread is free,
+    /// because a store is unavailable to its stream from then on.
+    maintenance_due: VecDeque<(u64, Timestamp)>,
+    maintaining: usize,
+    long: FairQueue,
+    /// Apart from `long`, so that nothing waits behind thousands of them.
+    unlinks: FairQueue,
+}
+
+impl JobQueue {
+    /// Queues a job. Accounts take turns with their long jobs and unlinks.
+    pub fn push(&mut self, account: &str, job: Job) {
+        match job.class() {
+            JobClass::Sync | JobClass::Short | JobClass::Maintenance => self.short.push_back(job),
+            JobClass::StateWrite | JobClass::ArchiveRead => self.writes.push_back(job),
+            JobClass::Long => self.long.push(account, job),
+            JobClass::Unlink => self.unlinks.push(account, job),
+        }
+    }
+
+    /// Whether a thread would find a job, or a stream whose maintenance is due.
+    pub fn has_next(&self) -> bool {
+        !self.short.is_empty()
+            || (!self.writes.is_empty() && self.writing < MAX_WRITING)
+            || (!self.maintenance_due.is_empty() && self.can_maintain())
+            || self.long.has_next()
+            || self.unlinks.has_next()
+    }
+
+    /// The next job that goes before maintenance.
+    pub fn pop_urgent(&mut self) -> Option<Job> {
+        let overdue = self.long.pop_overdue().or_else(|| self.unlinks.pop_overdue());
+        overdue.or_else(|| self.short.pop_front()).or_else(|| {
+            let job = if self.writing < MAX_WRITING { self.writes.pop_front() } else { None };
+            self.writing += usize::from(job.is_some());
+            job
+        })
+    }
+
+    /// The next job that goes after maintenance.
+    pub fn pop_long(&mut self) -> Option<Job> {
+        self.long.pop().or_else(|| self.unlinks.pop())
+    }
+
+    /// Frees the place of a job that has run.
+    pub fn finished(&mut self, class: JobClass) {
+        let running = match class {
+            JobClass::Sync | JobClass::Short => return,
+            JobClass::StateWrite | JobClass::ArchiveRead => &mut self.writing,
+            JobClass::Maintenance => &mut self.maintaining,
+            JobClass::Long => &mut self.long.running,
+            JobClass::Unlink => &mut self.unlinks.running,
+        };
+        *running = running.saturating_sub(1);
+    }
+
+    /// Whether an unlink of the account waits for a thread.
+    pub fn has_unlinks(&self, account: &str) -> bool {
+        self.unlinks.accounts.iter().any(|(name, _)| name == account)
+    }
+
+    /// Records that a stream's maintenance is due.
+    pub fn push_maintenance(&mut self, stream: u64, since: Timestamp) {
+        self.maintenance_due.push_back((stream, since));
+    }
+
+    /// Whether another store may begin its maintenance.
+    pub fn can_maintain(&self) -> bool {
+        self.maintaining < MAX_MAINTENANCE
+    }
+
+    /// The next stream whose maintenance is due and may begin.
+    pub fn pop_maintenance(&mut self) -> Option<(u64, Timestamp)> {
+        if self.can_maintain() { self.maintenance_due.pop_front() } else { None }
+    }
+
+    /// Counts a maintenance job from its creation, since it has the store already.
+    pub fn begin_maintenance(&mut self) {
+        self.maintaining += 1;
+    }
+
+    /// Takes the first job of [`JobClass::Short`], and leaves the syncs before it.
+    #[cfg(test)]
+    pub fn pop_short(&mut self) -> Option<Job> {
+        self.short.remove(self.short.iter().position(|job| job.class() == JobClass::Short)?)
+    }
+}
+
+/// Accounts take turns, so that one with much work does not starve the others.
+#[derive(Default)]
+struct FairQueue {
+    accounts: VecDeque<(String, VecDeque<Job>)>,
+    running: usize,
+    /// Other jobs that have started since one of these could have.
+    passed: usize,
+}
+
+impl FairQueue {
+    fn push(&mut self, account: &str, job: Job) {
+        match self.accounts.iter_mut().find(|(name, _)| name == account) {
+            Some((_, jobs)) => jobs.push_back(job),
+            None => self.accounts.push_back((account.to_owned(), VecDeque::from([job]))),
+        }
+    }
+
+    fn has_next(&self) -> bool {
+        !self.accounts.is_empty() && self.running < MAX_LONG
+    }
+
+    /// The next job if it has let enough others pass; otherwise counts one more of those.
+    fn pop_overdue(&mut self) -> Option<Job> {
+        self.passed += usize::from(self.has_next());
+        if self.passed > MAX_AHEAD_OF_LONG { self.pop() } else { None }
+    }
+
+    fn pop(&mut self) -> Option<Job> {
+        if !self.has_next() {
+            return None;
+        }
+        self.passed = 0;
+        let (account, mut jobs) = self.accounts.pop_front()?;
+        let job = jobs.pop_front();
+        if !jobs.is_empty() {
+            self.accounts.push_back((account, jobs));
+        }
+        self.running += usize::from(job.is_some());
+        job
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use JobClass::*;
+    use std::sync::mpsc;
+
+    fn queue_of(classes: impl IntoIterator<Item = JobClass>) -> JobQueue {
+        let mut queue = JobQueue::default();
+        classes.into_iter().for_each(|it| queue.push("A", Job::new(it, || (), |_, (), _, _| {})));
+        queue
+    }
+
+    /// The classes of all jobs that may start.
+    fn take_all(queue: &mut JobQueue) -> Vec<JobClass> {
+        let jobs = std::iter::from_fn(|| queue.pop_urgent().or_else(|| queue.pop_long()));
+        jobs.map(|job| job.class()).collect()
+    }
+
+    #[test]
+    fn syncs_go_first_and_unlinks_last() {
+        let mut queue = queue_of([Unlink, Long, StateWrite, Short, Sync]);
+        assert_eq!(take_all(&mut queue), [Short, Sync, StateWrite, Long, Unlink]);
+    }
+
+    #[test]
+    fn a_class_at_its_limit_waits_until_one_of_its_jobs_has_finished() {
+        for (class, limit) in [(Long, MAX_LONG), (Unlink, MAX_LONG), (StateWrite, MAX_WRITING)] {
+            let mut queue = queue_of([class; 10]);
+            assert_eq!(take_all(&mut queue).len(), limit);
+            queue.finished(Sync);
+            assert!(!queue.has_next());
+            queue.finished(class);
+            assert!(queue.has_next());
+            assert_eq!(take_all(&mut queue), [class]);
+        }
+    }
+
+    #[test]
+    fn syncs_do_not_starve_a_long_job() {
+        let mut queue = queue_of([Sync; 100].into_iter().chain([Long]));
+        let position = take_all(&mut queue).iter().position(|class| *class == Long);
+        assert_eq!(position, Some(MAX_AHEAD_OF_LONG));
+    }
+
+    #[test]
+    fn accounts_take_turns_and_a_job_runs_once() {
+        let (mut queue, (ran, order)) = (JobQueue::default(), mpsc::channel());
+        for account in ["A", "A", "A", "B"] {
+            let ran = ran.clone();
+            queue.push(account, Job::new(Long, move || ran.send(account), |_, _, _, _| {}));
+        }
+        while let Some(job) = queue.pop_long() {
+            job.run();
+            job.run();
+            queue.finished(Long);
+        }
+        assert_eq!(order.try_iter().collect::<Vec<_>>(), ["A", "B", "A", "A"]);
+    }
+
+    #[test]
+    fn maintenance_waits_for_a_free_place() {
+        let mut queue = JobQueue::default();
+        (0..MAX_MAINTENANCE).for_each(|_| queue.begin_maintenance());
+        queue.push_maintenance(7, Timestamp::ZERO);
+        assert!(!queue.has_next() && queue.pop_maintenance().is_none());
+        queue.finished(Maintenance);
+        assert_eq!(queue.pop_maintenance(), Some((7, Timestamp::ZERO)));
+    }
+}
