@@ -99,6 +99,8 @@ pub struct Proposed<T> {
     unsupported: Option<Box<str>>,
 }
 
+const NULL: &[u8] = b"null";
+
 /// A stream or consumer configuration.
 pub trait Config: serde::Serialize + serde::de::DeserializeOwned + Default {
     /// Its fields.
@@ -139,6 +141,12 @@ impl<T: Config> Proposed<T> {
 
     /// Never fails: a configuration that cannot be read takes its asset offline, not the meta group.
     fn decode(json: &[u8]) -> Proposed<T> {
+        // A Go leader that cannot encode a configuration proposes the assignment without it.
+        if json == NULL {
+            let unsupported =
+                Some("unsupported - config error: the configuration is missing".into());
+            return Proposed { config: T::default(), json: json.into(), unsupported };
+        }
         let (mut config, unknown) = match decode::<T>(json, T::SHAPE, true) {
             Ok(config) => (config, None),
             Err(error) => {
@@ -166,6 +174,11 @@ impl<T: Config> Proposed<T> {
         // The decoder merges objects that follow each other.
         let valid: Vec<u8> = fields.filter(|field| read(field).is_ok()).flatten().collect();
         read(&valid).unwrap_or_default()
+    }
+
+    /// The size of its JSON.
+    pub fn bytes(&self) -> usize {
+        self.json.len()
     }
 
     /// Why the asset cannot run here, if that is so.
@@ -277,7 +290,7 @@ impl StreamAssignment {
         Ok(StreamAssignment {
             client: requester(&mut fields)?,
             created: fields.time("created")?,
-            stream: Proposed::decode(part(&mut fields, "stream")?),
+            stream: Proposed::decode(fields.raw("stream").unwrap_or(NULL)),
             group: Group::decode(part(&mut fields, "group")?)?,
             sync: fields.take("sync")?,
             subject: fields.take("subject")?,
@@ -350,7 +363,7 @@ impl ConsumerAssignment {
             created: fields.time("created")?,
             name: fields.take("name")?,
             stream: fields.take("stream")?,
-            consumer: Proposed::decode(part(&mut fields, "consumer")?),
+            consumer: Proposed::decode(fields.raw("consumer").unwrap_or(NULL)),
             group: Group::decode(part(&mut fields, "group")?)?,
             subject: fields.take("subject")?,
             reply: fields.take("reply")?,

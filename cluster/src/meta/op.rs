@@ -66,6 +66,12 @@ impl Op {
         }
     }
 
+    /// Whether it is about a stream whose name cannot be read. There is no asset to take offline then,
+    /// and none that an operator could delete, so it must be skipped.
+    pub fn is_nameless(&self) -> bool {
+        matches!(self, Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) if it.name().is_empty())
+    }
+
     fn unsupported(&self) -> Option<&str> {
         match self {
             Op::AssignStream(stream) | Op::UpdateStream(stream) => stream.stream.unsupported(),

@@ -48,7 +48,10 @@ pub(super) fn decode(snapshot: &[u8]) -> Result<Vec<Assigned>, Malformed> {
     }
     let mut streams = Vec::new();
     reader.elements(&mut |reader| streams.push(reader.raw()));
-    streams.into_iter().map(stream).collect()
+    let mut streams = streams.into_iter().map(stream).collect::<Result<Vec<_>, _>>()?;
+    // See `Op::is_nameless`.
+    streams.retain(|(stream, _)| !stream.name().is_empty());
+    Ok(streams)
 }
 
 fn stream(json: &[u8]) -> Result<Assigned, Malformed> {

@@ -76,7 +76,7 @@ fn entries_that_nobody_should_write_are_errors() {
     for (entry, error) in [
         (&b""[..], "jetstream cluster bad replicated entry"),
         (b"\x63{}", "unknown meta entry op type: 99"),
-        (b"\0{}", "stream is missing"),
+        (b"\0{}", "group is missing"),
         (b"\x09nothing packed", ""),
     ] {
         let refused = Op::decode(entry).expect_err("no operation").to_string();

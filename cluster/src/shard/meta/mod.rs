@@ -353,6 +353,11 @@ impl ClusterState {
             let peer = <[u8; 8]>::try_from(&*entry.data).ok().map(PeerId);
             match (entry.kind, peer) {
                 (EntryKind::Normal, _) => match Op::decode(&entry.data) {
+                    Ok(op) if op.is_nameless() => {
+                        let text =
+                            "JetStream cluster skipped a stream assignment without a configuration";
+                        cx.out.log(Level::Warn, text);
+                    }
                     Ok(op) => {
                         if is_own {
                             Self::audit_deletion(&op, cx);
