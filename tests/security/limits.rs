@@ -327,3 +327,20 @@ fn the_limits_of_a_user_hold_on_the_leafnode_port() {
     server.wait_for_log("maximum subscriptions exceeded");
     server.wait_for_log("maximum payload exceeded");
 }
+
+#[test]
+fn scheduled_messages_stay_within_the_storage_limit() {
+    let mut tenant = Tenant::start("");
+    tenant.stream("S", json!({"subjects": ["s.>"], "allow_msg_schedules": true}));
+    tenant.request("s.large", "", &"x".repeat(900_000));
+    let at = jiff::Timestamp::now() + std::time::Duration::from_secs(2);
+    for n in 0..40 {
+        let fields = format!(
+            "Nats-Schedule: @at {at:.0}\r\nNats-Schedule-Target: s.copy.{n}\r\nNats-Schedule-Source: s.large\r\n"
+        );
+        assert_says(tenant.request(&format!("s.schedule.{n}"), &fields, ""), r#""seq""#);
+    }
+    tenant.server.wait_for_log("resource limits exceeded for account");
+    let bytes = tenant.api("STREAM.INFO.S", json!({}))["state"]["bytes"].as_u64();
+    assert!(bytes.is_some_and(|bytes| bytes <= 8 << 20), "{bytes:?}");
+}

@@ -9,7 +9,7 @@ use serde::Serialize;
 /// metadata beside 10,000 subjects of 35 bytes.
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
 /// A page of a list ends with the asset whose configuration takes it to this size.
-const MAX_PAGE_BYTES: usize = 512 * 1024;
+pub const MAX_PAGE_BYTES: usize = 512 * 1024;
 
 /// Checks the size of a request's body in bytes, before it is decoded.
 ///

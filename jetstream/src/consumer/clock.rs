@@ -55,7 +55,7 @@ impl Consumer {
             agreement.clock_offset = now.nanos().saturating_sub(written.nanos()).min(0);
             state.pending.shift(agreement.clock_offset);
         }
-        self.restore_agreement(state)
+        self.restore_committed(state)
     }
 
     /// The wall clock was set.

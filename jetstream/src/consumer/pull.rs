@@ -17,6 +17,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// them: 10 ms at the default `max_waiting`.
 const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 
+/// So many waiting requests are visited whenever a client asks: the default `max_waiting`.
+const MAX_ALWAYS_CHECKED: usize = 512;
 /// The highest rank number of a request.
 const MAX_PRIORITY: i64 = 9;
 
@@ -27,8 +29,17 @@ impl Pull {
     /// When to look for expired requests and due heartbeats.
     pub(super) fn next_check(&self) -> Option<Timestamp> {
         let due = self.waiting.deadline()?;
+        Some(due.max(self.earliest_check()))
+    }
+
+    fn earliest_check(&self) -> Timestamp {
         let others = u32::try_from(self.waiting.len().saturating_sub(1)).unwrap_or(u32::MAX);
-        Some(due.max(self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)))
+        self.last_checked.saturating_add(CHECK_INTERVAL_PER_REQUEST * others)
+    }
+
+    /// Whether a client's request may cause a visit of all waiting requests now.
+    pub(super) fn may_check(&self, now: Timestamp) -> bool {
+        self.waiting.len() <= MAX_ALWAYS_CHECKED || self.earliest_check() <= now
     }
 }
 
@@ -170,7 +181,11 @@ impl Consumer {
         let refusal = if available == 0 {
             request.expires.is_none().then_some("404 No Messages")
         } else {
-            let wanted = self.check_waiting(turn.interest, turn.now, false);
+            let wanted = match self.as_pull().filter(|pull| !pull.may_check(turn.now)) {
+                // Each wants at least one message.
+                Some(pull) => pull.waiting.len() as i64,
+                None => self.check_waiting(turn.interest, turn.now, false),
+            };
             let is_short = i64::try_from(available).is_ok_and(|available| available < wanted);
             is_short.then_some("408 Requests Pending")
         };

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// The maximum number of requests that wait, whatever `max_waiting` says.
 const MAX_WAITING: usize = 65_536;
+/// The bytes of their reply subjects and group names at which no further request may wait.
+const MAX_WAITING_BYTES: u32 = 4 << 20;
 
 /// A request that waits.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,6 +42,12 @@ pub(super) struct WaitingRequest {
 }
 
 impl WaitingRequest {
+    /// The bytes whose number its client chooses.
+    fn size(&self) -> u32 {
+        let group = self.priority.as_ref().map_or(0, |it| it.group.len());
+        u32::try_from(self.reply.len() + group).unwrap_or(MAX_WAITING_BYTES)
+    }
+
     /// Where it ranks: requests without a group come last.
     fn rank(&self) -> i64 {
         self.priority.as_ref().map_or(i64::MAX, |request| request.priority)
@@ -70,6 +78,8 @@ pub(super) struct WaitingQueue {
     ranked: bool,
     /// Requests that end when there is nothing to deliver.
     no_wait: u32,
+    /// The sum of [`WaitingRequest::size`].
+    bytes: u32,
     /// Not later than the first moment at which something is due.
     deadline: Option<Timestamp>,
 }
@@ -107,7 +117,7 @@ impl WaitingQueue {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.requests.len() >= self.max
+        self.requests.len() >= self.max || self.bytes >= MAX_WAITING_BYTES
     }
 
     /// Whether any request ends when there is nothing to deliver.
@@ -134,6 +144,7 @@ impl WaitingQueue {
             return Err(Full);
         }
         self.no_wait += u32::from(request.no_wait);
+        self.bytes = self.bytes.saturating_add(request.size());
         self.deadline = self.deadline.into_iter().chain(request.deadline()).min();
         self.insert(request);
         Ok(())
@@ -174,6 +185,7 @@ impl WaitingQueue {
     fn record_removed(&mut self, removed: Option<&WaitingRequest>) {
         let no_wait = removed.is_some_and(|request| request.no_wait);
         self.no_wait = self.no_wait.saturating_sub(u32::from(no_wait));
+        self.bytes = self.bytes.saturating_sub(removed.map_or(0, WaitingRequest::size));
         if self.requests.is_empty() {
             // An idle consumer holds no memory for requests.
             self.requests = VecDeque::new();
@@ -217,6 +229,7 @@ impl WaitingQueue {
     /// Then the deadline is exact.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut WaitingRequest) -> bool) {
         self.requests.retain_mut(&mut keep);
+        self.bytes = self.requests.iter().map(WaitingRequest::size).sum();
         self.no_wait = self.requests.iter().map(|request| u32::from(request.no_wait)).sum();
         self.deadline = self.requests.iter().filter_map(WaitingRequest::deadline).min();
         if self.requests.is_empty() {
@@ -230,7 +243,7 @@ impl WaitingQueue {
     }
 
     pub(super) fn drain(&mut self) -> VecDeque<WaitingRequest> {
-        self.no_wait = 0;
+        (self.no_wait, self.bytes) = (0, 0);
         self.deadline = None;
         std::mem::take(&mut self.requests)
     }
@@ -275,6 +288,15 @@ mod tests {
             queue.check_invariants();
         }
         replies
+    }
+
+    #[test]
+    fn long_reply_subjects_fill_the_queue_sooner() {
+        let mut queue = WaitingQueue::new(MAX_WAITING, false);
+        let long = WaitingRequest { reply: vec![b'r'; 4_096].into(), ..request("", 1, None) };
+        assert_eq!((0..2_000).filter(|_| queue.add(long.clone()).is_ok()).count(), 1_024);
+        queue.remove_front();
+        assert_eq!(queue.add(long), Ok(()));
     }
 
     #[test]

@@ -35,6 +35,8 @@ pub const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The value of [`headers::SCHEDULE_NEXT`] that ends a schedule.
 const NEXT_PURGE: &str = "purge";
+/// The payloads of one firing; the other schedules stay due. Small schedules can all copy one large message.
+const MAX_FIRED_BYTES: usize = 8 << 20;
 
 /// Why the contents of `sched.db` cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -241,8 +243,11 @@ impl Schedules {
     ) -> Vec<ScheduledMessage> {
         let mut due: Vec<(u64, Timestamp)> = self.wheel.expired(now).collect();
         due.sort_unstable();
-        let mut messages = Vec::new();
+        let (mut messages, mut bytes) = (Vec::new(), 0);
         for (sequence, at) in due {
+            if bytes >= MAX_FIRED_BYTES {
+                break;
+            }
             let subject = self.subjects.get(&sequence);
             let Some(subject) = subject.filter(|subject| {
                 self.by_subject.get(*subject).is_some_and(|schedule| !schedule.in_flight)
@@ -252,6 +257,7 @@ impl Schedules {
             let subject = subject.clone();
             match scheduled_message(sequence, at, now, source) {
                 Some(message) => {
+                    bytes += message.header.len() + message.payload.len();
                     messages.push(message);
                     if let Some(schedule) = self.by_subject.get_mut(&subject) {
                         schedule.in_flight = true;

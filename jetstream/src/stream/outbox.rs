@@ -93,6 +93,11 @@ impl Outbox {
         self.usage = self.usage.saturating_add(delta);
     }
 
+    /// The change of usage, in bytes, that the limits of account and server do not know of yet.
+    pub(super) fn unreported_usage(&self) -> i64 {
+        self.usage
+    }
+
     /// Everything up to `sequence` is durable.
     pub(super) fn committed(&mut self, sequence: StreamSequence) {
         self.durable = self.durable.max(sequence);

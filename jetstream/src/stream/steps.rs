@@ -25,6 +25,8 @@ use sublist::subject::subject_has_wildcard;
 
 /// Messages that expired, or that the store wants published, in one part.
 const MAX_SETTLED_PER_TURN: usize = 250;
+/// Bytes of such messages after which the driver must count them, or the next would pass the limits.
+const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 
 /// The last message of a subject with wildcards.
 #[derive(Debug)]
@@ -216,6 +218,7 @@ impl Stream {
             left -= 1;
         }
         while left > 0
+            && (self.replica.is_some() || self.outbox.unreported_usage() < MAX_UNREPORTED_BYTES)
             && let Some(message) = self.internal.pop_front()
         {
             if self.replica.is_some() {

@@ -1,11 +1,14 @@
-//! The rate at which an account may send large requests to the meta leader (docs/limits.md).
+//! The rate at which an account may send large requests, or ask for large replies (docs/limits.md).
 //!
-//! The meta shard decodes, validates and replicates the requests of all accounts in one queue, at a
-//! cost that grows with their size. Refusing a request costs next to nothing.
+//! The requests of all accounts share the queues of a cluster's shards, and their cost grows with the
+//! size of the configurations in them. Refusing a request costs next to nothing.
 
+use crate::meta::Assignments;
 use crate::raft::Time;
 use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::limits::MAX_PAGE_BYTES;
 use jetstream::api::limits::check_request_size;
+use jetstream::api::subjects::{Call, ConsumerCall, StreamCall};
 use std::collections::BTreeMap;
 
 /// Requests up to this size are not counted.
@@ -23,14 +26,57 @@ pub(crate) struct LargeRequests {
 impl LargeRequests {
     /// Charges a request with a body of `bytes` to its account, or refuses it.
     pub fn admit(&mut self, account: &str, bytes: usize, now: Time) -> Result<(), ApiError> {
+        check_request_size(bytes)?;
+        self.spend(account, bytes, "requests over 16 KiB are limited to 1 MB a second", now)
+    }
+
+    /// Charges the large configurations that the reply to a call may show, or refuses the call.
+    pub fn admit_reply(
+        &mut self,
+        account: &str,
+        call: &Call<'_>,
+        assignments: &Assignments,
+        now: Time,
+    ) -> Result<(), ApiError> {
+        let large = |bytes: &usize| *bytes > MAX_SMALL_BYTES;
+        let bytes: usize = match *call {
+            Call::StreamList => assignments
+                .streams(account)
+                .map(|it| it.assignment.stream.bytes())
+                .filter(large)
+                .sum(),
+            Call::Stream { stream, call: StreamCall::ConsumerList } => {
+                let consumers = assignments
+                    .stream(account, stream)
+                    .into_iter()
+                    .flat_map(|it| it.consumers.values());
+                consumers.map(|it| it.consumer.bytes()).filter(large).sum()
+            }
+            Call::Stream { stream, call: StreamCall::Info } => {
+                assignments.stream(account, stream).map_or(0, |it| it.assignment.stream.bytes())
+            }
+            Call::Consumer { stream, consumer, call: ConsumerCall::Info | ConsumerCall::Pause } => {
+                assignments.consumer(account, stream, consumer).map_or(0, |it| it.consumer.bytes())
+            }
+            _ => 0,
+        };
+        let reason = "replies with configurations over 16 KiB are limited to 1 MB a second";
+        self.spend(account, bytes.min(MAX_PAGE_BYTES), reason, now)
+    }
+
+    fn spend(
+        &mut self,
+        account: &str,
+        bytes: usize,
+        reason: &'static str,
+        now: Time,
+    ) -> Result<(), ApiError> {
         if bytes <= MAX_SMALL_BYTES {
             return Ok(());
         }
-        check_request_size(bytes)?;
         self.spent_until.retain(|_, until| *until > now);
         let until = self.spent_until.entry(account.to_owned()).or_insert(now);
         if *until >= now + BURST {
-            let reason = "requests over 16 KiB are limited to 1 MB a second";
             return Err(ErrorKind::StreamTooManyRequests.because(reason));
         }
         *until += Time::from_micros(bytes as u64);

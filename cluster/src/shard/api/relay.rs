@@ -19,8 +19,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// How long the relay waits for a reply. Some arrive only when a restore or a move is done.
 const TIMEOUT: Time = Time::from_secs(120);
-/// The maximum number of requests that wait for replies; beyond that the oldest is dropped.
-const MAX_WAITING: usize = 65_536;
+/// The memory of one account's requests that wait for replies; beyond it, its oldest is dropped. A
+/// request stays after its first reply, because others may follow.
+const MAX_ACCOUNT_BYTES: usize = 8 << 20;
+/// What a request takes besides its reply subject.
+const OVERHEAD: usize = 256;
 
 /// The longest that a reply waits for interest, and how often the relay checks.
 const INTEREST_WAIT: (Time, Time) = (Time::from_millis(100), Time::from_millis(1));
@@ -32,6 +35,14 @@ struct Waiting {
     reply: Bytes,
     /// See [`creates`].
     creates: bool,
+    sent: Time,
+}
+
+/// The numbers of an account's requests, the oldest first, and their memory.
+#[derive(Default)]
+struct AccountRequests {
+    numbers: VecDeque<u64>,
+    bytes: usize,
 }
 
 /// A reply that waits for interest in `subject`.
@@ -51,8 +62,7 @@ pub(crate) struct Relay {
     waiting: BTreeMap<u64, Waiting>,
     held: Vec<Held>,
     next_look: Time,
-    /// When each request was sent.
-    sent: VecDeque<(Time, u64)>,
+    accounts: BTreeMap<String, AccountRequests>,
 }
 
 impl Relay {
@@ -69,7 +79,7 @@ impl Relay {
             waiting: BTreeMap::new(),
             held: Vec::new(),
             next_look: Time::ZERO,
-            sent: VecDeque::new(),
+            accounts: BTreeMap::new(),
         }
     }
 
@@ -85,15 +95,26 @@ impl Relay {
         }
         self.last += 1;
         let creates = creates(&request.subject);
-        let (account, reply) = (account.to_owned(), request.reply.clone());
-        self.waiting.insert(self.last, Waiting { account, reply, creates });
-        self.sent.push_back((now, self.last));
-        if self.sent.len() > MAX_WAITING
-            && let Some((_, oldest)) = self.sent.pop_front()
-        {
-            self.waiting.remove(&oldest);
+        // A copy, or the reply subject would keep its whole batch in memory.
+        let reply = Bytes::copy_from_slice(&request.reply);
+        let own = self.accounts.entry(account.to_owned()).or_default();
+        own.numbers.push_back(self.last);
+        own.bytes += reply.len() + OVERHEAD;
+        self.waiting
+            .insert(self.last, Waiting { account: account.to_owned(), reply, creates, sent: now });
+        while self.accounts.get(account).is_some_and(|own| own.bytes > MAX_ACCOUNT_BYTES) {
+            self.drop_oldest(account);
         }
         format!("{}{}", self.prefix, self.last).into()
+    }
+
+    fn drop_oldest(&mut self, account: &str) {
+        let Some(own) = self.accounts.get_mut(account) else { return };
+        let dropped = own.numbers.pop_front().and_then(|number| self.waiting.remove(&number));
+        own.bytes = own.bytes.saturating_sub(dropped.map_or(0, |it| it.reply.len() + OVERHEAD));
+        if own.numbers.is_empty() {
+            self.accounts.remove(account);
+        }
     }
 
     /// Forwards a reply to its client; `false` if the message is not for the relay.
@@ -130,11 +151,8 @@ impl Relay {
             }
             waits
         });
-        while let Some((sent, number)) = self.sent.front().copied()
-            && sent + TIMEOUT < now
-        {
-            self.sent.pop_front();
-            self.waiting.remove(&number);
+        while let Some(oldest) = self.waiting.values().next().filter(|it| it.sent + TIMEOUT < now) {
+            self.drop_oldest(&oldest.account.clone());
         }
     }
 }
@@ -200,5 +218,16 @@ mod tests {
         let response = serde_json::to_vec(&RestoreStarted { deliver_subject: chunks.to_owned() });
         assert!(creates(b"$JS.API.STREAM.RESTORE.S") && !creates(b"$JS.API.STREAM.INFO.S"));
         assert_eq!(first_subject(&response.expect("JSON")).as_deref(), Some(chunks));
+    }
+
+    #[test]
+    fn an_account_with_many_requests_drops_only_its_own() {
+        let mut relay = Relay::new(&Settings::default(), &mut Random::new(1));
+        let (subject, reply) = (Bytes::from("$JS.API.INFO"), Bytes::from("r".repeat(4_000)));
+        let request = Incoming { subject, reply, header: Bytes::new(), payload: Bytes::new() };
+        relay.expect("V", &request, Time::ZERO);
+        (0..70_000).for_each(|_| _ = relay.expect("A", &request, Time::ZERO));
+        assert_eq!(relay.waiting.len(), 1 + MAX_ACCOUNT_BYTES / (4_000 + OVERHEAD));
+        assert_eq!(relay.waiting[&1].account, "V");
     }
 }

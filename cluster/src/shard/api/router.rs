@@ -275,6 +275,13 @@ impl ClusterState {
         let info = Value::Object(members);
         let reply = self.relay.expect(account, &message, cx.time);
         let outbound = relay::outbound(message, reply, &info);
+        if let Some(call) = std::str::from_utf8(&outbound.subject).ok().and_then(Call::parse)
+            && let Err(error) =
+                self.large_replies.admit_reply(account, &call, self.meta.assignments(), cx.time)
+            && let Some(request) = Request::new(&outbound, info.clone())
+        {
+            return self.refuse(&call, &request, error, cx);
+        }
         relay::publish(&self.settings.system_account, &outbound, cx.out);
         self.serve(&outbound, info, true, cx);
     }
