@@ -68,7 +68,6 @@ use replica::consumers::ConsumerReplica;
 use replica::disk_reserve::{DiskReserve, FULL_SUBJECT, FullServers};
 use replica::streams::StreamReplica;
 use std::collections::BTreeMap;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 /// One shard of a server's JetStream. See the module.
@@ -93,7 +92,10 @@ struct ClusterState {
     foreign_peers: meta::foreign_cluster::ForeignPeers,
     relay: Relay,
     lists: Lists,
+    /// The budgets of accounts for what they send to this meta leader.
     large_requests: LargeRequests,
+    /// The same for what this server's clients ask to see.
+    large_replies: LargeRequests,
     /// The local replicas of streams, by group id.
     stream_replicas: BTreeMap<u64, StreamReplica>,
     /// The same for consumers.
@@ -129,24 +131,20 @@ fn is_over_after(served: usize, out: &dyn Host) -> bool {
     served > 0 && served.is_multiple_of(BETWEEN_LOOKS) && out.is_turn_over()
 }
 
-impl Deref for ServerShard {
-    type Target = Shard;
-
-    fn deref(&self) -> &Shard {
-        &self.engine
-    }
-}
-
-impl DerefMut for ServerShard {
-    fn deref_mut(&mut self) -> &mut Shard {
-        &mut self.engine
-    }
-}
-
 impl ServerShard {
     /// A standalone server.
     pub fn alone(engine: Shard) -> ServerShard {
         ServerShard { engine, cluster: None }
+    }
+
+    /// The streams and consumers of this shard.
+    pub fn engine(&self) -> &Shard {
+        &self.engine
+    }
+
+    /// The same, for calls that this type does not have. Those that it has also drive the cluster.
+    pub fn engine_mut(&mut self) -> &mut Shard {
+        &mut self.engine
     }
 
     /// Makes this shard part of a cluster member. The engine must already know its accounts, and the meta shard must
@@ -182,6 +180,7 @@ impl ServerShard {
             relay,
             lists,
             large_requests: LargeRequests::default(),
+            large_replies: LargeRequests::default(),
             stream_replicas: BTreeMap::new(),
             consumers: BTreeMap::new(),
             groups_of: BTreeMap::new(),

@@ -135,7 +135,9 @@ impl Consumer {
     /// The consumer's current info. Also ends expired pull requests and corrects an impossible pending count.
     pub fn info(&mut self, turn: &mut Turn<'_>) -> ConsumerInfo {
         self.limit_num_pending(turn);
-        self.check_waiting(turn.interest, turn.now, false);
+        if !matches!(&self.mode, super::Mode::Pull(pull) if !pull.may_check(turn.now)) {
+            self.check_waiting(turn.interest, turn.now, false);
+        }
         let config = self.config();
         let delivered = self.progress.delivered();
         let (mut delivered, mut ack_floor) = (delivered, self.progress.floor);

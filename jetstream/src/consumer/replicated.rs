@@ -193,7 +193,7 @@ impl Consumer {
     ///
     /// # Errors
     /// The state is inconsistent.
-    pub fn restore_agreement(&mut self, state: ConsumerState) -> StoreResult<()> {
+    pub fn restore_committed(&mut self, state: ConsumerState) -> StoreResult<()> {
         match &mut self.agreement {
             Some(agreement) => {
                 agreement.encoded = None;

@@ -39,16 +39,16 @@ impl AccountChanges {
     fn apply(&self, engine: &mut ServerShard, now: Timestamp, out: &mut dyn Host) {
         for (position, (facts, verdict)) in self.accounts.iter().enumerate() {
             let is_admitted = *verdict.get_or_init(|| {
-                let Err(error) = engine.admit_account(facts) else { return true };
+                let Err(error) = engine.engine_mut().admit_account(facts) else { return true };
                 let name = &facts.name;
                 let text = format!("Error configuring jetstream for account [{name}]: {error}");
                 out.log(Level::Error, &text);
                 false
             });
             // The stores of an account that is refused are freed by the thread that opened them.
-            let key = (engine.shard().index, position);
+            let key = (engine.engine().shard().index, position);
             let opened = is_admitted.then(|| self.opened.lock().remove(&key)).flatten();
-            engine.apply_opened_account(facts.clone(), is_admitted, opened, now, out);
+            engine.engine_mut().apply_opened_account(facts.clone(), is_admitted, opened, now, out);
         }
         engine.accounts_changed(now, out);
     }
@@ -77,7 +77,7 @@ impl Handle {
     /// Tells all shards that only these accounts are left.
     pub(super) fn keep_accounts(&self, names: Vec<String>) {
         self.order(move |handle| {
-            let known = handle.on_shard(0, |engine, _, _| engine.account_names());
+            let known = handle.on_shard(0, |engine, _, _| engine.engine().account_names());
             let kept: BTreeSet<String> = names.into_iter().collect();
             for name in known.iter().flatten().filter(|name| !kept.contains(*name)) {
                 handle.unload_account(name);
@@ -116,13 +116,13 @@ impl Handle {
             loop {
                 let name = name.clone();
                 let has_more = self.on_all_shards(move |engine, now, out| {
-                    engine.recover_account_step(&name, now, out)
+                    engine.engine_mut().recover_account_step(&name, now, out)
                 })?;
                 if !has_more.contains(&true) {
                     break;
                 }
             }
-            self.on_all_shards(move |engine, _, _| engine.end_recovery(&name))?;
+            self.on_all_shards(move |engine, _, _| engine.engine_mut().end_recovery(&name))?;
         }
         Some(())
     }
@@ -135,7 +135,7 @@ impl Handle {
         }
         let accounts: Arc<[AccountSpec]> = accounts.into();
         let openers = self.on_all_shards(move |engine, _, _| {
-            accounts.iter().map(|facts| engine.account_opener(facts)).collect::<Vec<_>>()
+            accounts.iter().map(|facts| engine.engine().account_opener(facts)).collect::<Vec<_>>()
         })?;
         for (shard, openers) in openers.into_iter().enumerate() {
             for (position, opener) in openers.into_iter().enumerate() {
@@ -152,7 +152,7 @@ impl Handle {
 
     /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream stops.
     fn unload_account(&self, name: &str) -> Option<()> {
-        let spread = self.on_shard(0, |engine, _, _| engine.parallel_for())?;
+        let spread = self.on_shard(0, |engine, _, _| engine.engine().parallel_for())?;
         // The first shard holds the account's subscription to the API. It goes first, so that requests stop early.
         for shard in 0..self.shards.len() {
             let mut warnings: Vec<String> = Vec::new();

@@ -254,22 +254,24 @@ pub(super) fn start(
 /// Brings back what is stored, account by account.
 fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String> {
     if let Some(first) = workers.first_mut() {
-        first.drive(|engine, _, out| engine.remove_hidden(out));
+        first.drive(|engine, _, out| engine.engine().remove_hidden(out));
     }
     for account in accounts(server, &server.options()) {
         if let Some(first) = workers.first_mut() {
-            let admitted = first.drive(|engine, _, _| engine.admit_account(&account));
+            let admitted = first.drive(|engine, _, _| engine.engine_mut().admit_account(&account));
             admitted.map_err(|error| error.to_string())?;
         }
         for worker in &mut *workers {
-            worker
-                .drive(|engine, time, out| engine.apply_account(account.clone(), true, time, out));
+            worker.drive(|engine, time, out| {
+                engine.engine_mut().apply_account(account.clone(), true, time, out)
+            });
         }
     }
     if let Some(settings) = settings::of_cluster(server, &server.options())
         && let Some(first) = workers.first_mut()
     {
-        let shared = first.drive(|engine, time, out| Shared::open(engine, &settings, time, out));
+        let shared =
+            first.drive(|engine, time, out| Shared::open(engine.engine(), &settings, time, out));
         let shared = shared.map_err(|error| error.to_string())?;
         for worker in &mut *workers {
             let (settings, shared, seed) =
@@ -448,7 +450,7 @@ impl Worker {
         let Worker { engine, subscriptions, publisher, changed, .. } = self;
         let mut out = Driver::new(subscriptions, publisher);
         for (consumer, active) in changed.drain(..) {
-            engine.interest_changed(consumer, active, time, &mut out);
+            engine.engine_mut().interest_changed(consumer, active, time, &mut out);
         }
         if engine.next_deadline().is_some_and(|deadline| deadline <= time) {
             out.turn_ends = Some(Instant::now() + SLICE / 2);
@@ -490,14 +492,14 @@ impl Worker {
             || (!self.backlog.is_empty() && !self.is_deferring)
             || !self.priority.is_empty()
             || inbox.priority().pending_bytes() > 0
-            || (self.is_deferring && !self.engine.is_congested());
+            || (self.is_deferring && !self.engine.engine().is_congested());
         self.steps().stop(locked);
         if is_requested
             || ends
             || delivers
             || is_due
             || has_messages
-            || self.engine.has_uncommitted()
+            || self.engine.engine().has_uncommitted()
         {
             return true;
         }
@@ -513,7 +515,7 @@ impl Worker {
             // Before the inbox: a reply then counts every message that was handed over before the question was asked.
             self.questions = self.handle.shards[self.shard].questions.take();
         }
-        self.is_deferring = self.engine.is_congested();
+        self.is_deferring = self.engine.engine().is_congested();
         if self.is_deferring {
             inbox.defer();
         } else {
@@ -536,7 +538,7 @@ impl Worker {
             ..
         } = self;
         if is_new {
-            engine.set_backlog(Some(time));
+            engine.engine_mut().set_backlog(Some(time));
         }
         let mut out = Driver::new(subscriptions, publisher);
         // Taken after the messages and carried out before them: an interest stream must know of a new consumer
@@ -553,16 +555,17 @@ impl Worker {
             messages.serve(|| Instant::now() >= end, dispatch);
         }
         if backlog.is_round_over() {
-            engine.set_backlog(None);
+            engine.engine_mut().set_backlog(None);
         }
         time
     }
 
     /// Delivers what the engine has for other shards.
     fn send_shard_messages(&mut self) {
-        for (to, message) in self.engine.take_shard_messages() {
-            let question: ShardCall =
-                Box::new(move |engine, now, out| engine.shard_message(message, now, out));
+        for (to, message) in self.engine.engine_mut().take_shard_messages() {
+            let question: ShardCall = Box::new(move |engine, now, out| {
+                engine.engine_mut().shard_message(message, now, out)
+            });
             // A shard that has ended needs no message: the server is stopping.
             let _ = self.handle.shards[to].questions.send(question);
         }
@@ -610,15 +613,15 @@ impl Worker {
 
     fn publish_counts(&mut self) {
         self.publish_meta();
-        if let Some(accounts) = self.engine.changed_accounts() {
+        if let Some(accounts) = self.engine.engine_mut().changed_accounts() {
             self.handle.publish_accounts(self.shard, accounts);
         }
         let Counts { api_total, api_errors } = &self.handle.shards[self.shard].counts;
-        let (total, errors) = self.engine.api_counts();
+        let (total, errors) = self.engine.engine().api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);
         if self.handle.is_enabled()
-            && let Some(error) = self.engine.failed().or(self.engine.disabled_reason())
+            && let Some(error) = self.engine.engine().failed().or(self.engine.disabled_reason())
             && self.handle.disable(error)
         {
             let server = self.publisher.server();
@@ -653,7 +656,7 @@ fn receive(
             // A shard that has ended sends no traces: the server is stopping.
             let _ = storage.notify(stream, traced).map(|tracer| traces.send(tracer));
         });
-        engine.received_traced(target, incoming, trace, time, out);
+        engine.engine_mut().received_traced(target, incoming, trace, time, out);
     } else {
         engine.received(target, &account.name, incoming, &Sender(message), time, out);
     }

@@ -175,6 +175,6 @@ pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
 
 /// The totals over all accounts; zero if JetStream is too busy to answer.
 pub fn totals(handle: &Handle) -> Totals {
-    let shards = handle.call_all(|engine, _, _| engine.totals()).unwrap_or_default();
+    let shards = handle.call_all(|engine, _, _| engine.engine().totals()).unwrap_or_default();
     shards.into_iter().fold(Totals::default(), Totals::with_shard)
 }

@@ -131,7 +131,7 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     let raft = options.wanted.raft;
     let responses = handle.call_all(move |member, now, _| {
         let led = if raft { member.leader_counts() } else { (0, 0) };
-        (member.totals(), led, member.meta_report(now))
+        (member.engine().totals(), led, member.meta_report(now))
     });
     let response =
         responses.into_iter().flatten().reduce(|(totals, led, meta), (more, also_led, _)| {
@@ -167,7 +167,7 @@ pub fn account_details(
 ) -> Vec<AccountDetail> {
     let accounts = {
         let wanted = wanted.clone();
-        handle.ask(move |engine, _, _| engine.wanted_accounts(&wanted)).unwrap_or_default()
+        handle.ask(move |engine, _, _| engine.engine().wanted_accounts(&wanted)).unwrap_or_default()
     };
     let mut streams_left = max_streams;
     let mut details = Vec::new();
@@ -214,7 +214,8 @@ fn detail_of_shard(
     while let Some(from) = next {
         let (account, wanted) = (account.to_owned(), wanted.clone());
         let part = handle.call_shard(shard, move |engine, now, out| {
-            let mut part = engine.account_detail(&account, &wanted, &from, now, out)?;
+            let mut part =
+                engine.engine_mut().account_detail(&account, &wanted, &from, now, out)?;
             engine.add_cluster_details(&mut part, wanted.raft, now);
             Some(part)
         })?;

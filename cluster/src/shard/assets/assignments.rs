@@ -506,13 +506,17 @@ impl ClusterState {
             synced.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             cx.engine.release_replica(id, cx.now, cx.out);
         }
-        if self.leave_replaced_group(id, group, cx) || self.keeps_log(group) {
+        let has_left = self.leave_replaced_group(id, group, cx);
+        if has_left || self.keeps_log(group) {
             ScaleDownMarker::of(&stream, cx.engine).clear();
         }
         if !self.groups_of.contains_key(&id) {
             // A replica may have led the group that it has left.
             if cx.engine.stream(id).is_some_and(Stream::is_replicated) {
                 cx.engine.lead_stream(id, false, cx.now, cx.out);
+            }
+            if has_left {
+                cx.engine.restart_replica(id, cx.now);
             }
         }
         if self.groups_of.contains_key(&id) {

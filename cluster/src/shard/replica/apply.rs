@@ -38,6 +38,9 @@ pub(crate) struct Progress {
     pub replayed_through: Index,
     /// Replay has ended. Until then the store may be truncated, or hold messages removed long ago.
     pub is_replayed: bool,
+    /// The commit index of the peer from whose store messages were last fetched. Until that entry is
+    /// applied, a key may lack both its old value and its new one.
+    pub fetched_at: Index,
     /// The last entry that was committed while this server led. It answers those even after it has stepped down.
     pub led_through: Index,
     /// A snapshot that the store must install before anything else.

@@ -9,6 +9,7 @@ use super::repair::{self, Repair};
 use super::streams::StreamReplica;
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
+use crate::raft::types::Index;
 use crate::shard::{ClusterContext, ClusterState, is_over_after};
 use bytes::Bytes;
 use jetstream::headers;
@@ -48,6 +49,9 @@ const MAX_SERVED: usize = 128;
 /// JSON. The messages that showed them may be removed. They may be ahead of that entry, but cover
 /// only committed messages, which the replica applies before it leads.
 const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
+/// The header of that entry with the sender's commit index. Its store lacks the messages that entries
+/// up to there have replaced, so the replica must not be read before it has applied those.
+const COMMIT_INDEX: &str = "Nats-Commit-Index";
 
 /// The catch-up of a replica on this server.
 pub(crate) struct CatchUp {
@@ -81,7 +85,7 @@ pub(crate) struct CatchupSender {
     last: StreamSequence,
     /// The replica understands entries for runs of deleted sequences.
     takes_ranges: bool,
-    takes_positions: bool,
+    takes_headers: bool,
     /// The replica has asked this server for a repair, leader or not.
     is_repair: bool,
     under_way: usize,
@@ -101,9 +105,9 @@ struct SyncRequest {
     /// Our extension: the group's name, in a request to a follower.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     group: String,
-    /// Our extension: the replica asks for [`SOURCE_POSITIONS`].
+    /// Our extension: the replica asks for [`SOURCE_POSITIONS`] and [`COMMIT_INDEX`].
     #[serde(default)]
-    source_positions: bool,
+    state_headers: bool,
 }
 
 /// A stored message as a catch-up carries it.
@@ -184,7 +188,7 @@ impl ClusterState {
             delete_ranges: true,
             min_applied: raft.log_start().index.0,
             group: String::new(),
-            source_positions: catch_up.repair.is_none(),
+            state_headers: true,
         };
         let mut subject = replica.sync.clone();
         if let Some(repair) = &mut catch_up.repair {
@@ -335,6 +339,11 @@ impl ClusterState {
                 let json = headers::value(&header, SOURCE_POSITIONS).unwrap_or_default();
                 replica.store().import_source_positions(serde_json::from_slice(json).ok());
             }
+            if let Some(commit) = headers::value(&header, COMMIT_INDEX)
+                .and_then(|text| serde_json::from_slice(text).ok())
+            {
+                local.progress.fetched_at = local.progress.fetched_at.max(Index(commit));
+            }
             let error = stored.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if !reply.is_empty() {
                 cx.out.send(system, ClientId(id), Outgoing::plain(&reply, error.as_bytes()));
@@ -424,7 +433,7 @@ impl ClusterState {
             next: StreamSequence::new(request.first_seq.max(1)),
             last: StreamSequence::new(request.last_seq),
             takes_ranges: request.delete_ranges,
-            takes_positions: request.source_positions,
+            takes_headers: request.state_headers,
             is_repair,
             under_way: 0,
             last_seen: cx.time,
@@ -539,9 +548,12 @@ impl ClusterState {
                 let size = entry.len() + OVERHEAD;
                 let reply = format!("{acks}.{size}");
                 let mut header = Vec::new();
-                if served.takes_positions && served.next > served.last {
+                if served.takes_headers && served.next > served.last {
                     let positions = serde_json::json!(stream.store().source_positions().export());
                     headers::append(&mut header, SOURCE_POSITIONS, &positions.to_string());
+                    let commit =
+                        self.groups.raft(served.group).map_or(0, |raft| raft.progress().0.0);
+                    headers::append(&mut header, COMMIT_INDEX, &commit.to_string());
                 }
                 let message = Outgoing {
                     reply: reply.as_bytes(),

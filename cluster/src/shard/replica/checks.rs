@@ -389,7 +389,9 @@ impl ClusterState {
                         && (replica.leads.is_some() || raft.is_of_current_term(applied)))
             });
         }
+        let has_applied = |raft: &Raft| raft.progress().1 >= progress.fetched_at;
         let is_whole = progress.is_replayed
+            && (replica.leads.is_some() || self.groups.raft(id).is_none_or(has_applied))
             && progress.snapshot.is_none()
             && progress.catch_up.is_none()
             && stream.lost().is_none();

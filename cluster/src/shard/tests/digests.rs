@@ -26,7 +26,11 @@ fn a_follower_that_lacks_a_message_in_a_later_part_says_so_once() {
     cluster.fill(0..3);
     let follower = (cluster.leader_of("S") + 1) % 3;
     let member = cluster.member(follower);
-    let replica = member.hosted("A", "S").and_then(|id| member.replica(id)).expect("a replica");
+    let replica = member
+        .engine()
+        .hosted("A", "S")
+        .and_then(|id| member.engine_mut().replica(id))
+        .expect("a replica");
     replica.store().remove(4.into()).expect("it is removed");
     cluster.seconds(10);
     let [advisory] = &cluster.take(advisories)[..] else {

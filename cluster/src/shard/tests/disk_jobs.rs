@@ -59,13 +59,17 @@ fn a_task_truncates_a_replica_for_its_replay() {
         cluster.send_all(&messages);
         let follower = cluster.followers("S")[0];
         let member = cluster.member(follower);
-        let id = member.hosted("A", "S").expect("a replica");
-        member.replica(id).expect("a replica").sync().expect("synced");
+        let id = member.engine().hosted("A", "S").expect("a replica");
+        member.engine_mut().replica(id).expect("a replica").sync().expect("synced");
         cluster.kill(follower, false);
         cluster.start(follower);
         assert_eq!(cluster.content("S"), ["0", "3", "4"]);
         let member = cluster.running(follower);
-        let replica = member.hosted("A", "S").and_then(|id| member.stream(id)).expect("a replica");
+        let replica = member
+            .engine()
+            .hosted("A", "S")
+            .and_then(|id| member.engine().stream(id))
+            .expect("a replica");
         assert!(replica.removed_bytes() > 0, "nothing was truncated");
         assert_eq!(cluster.syncs_in_steps, 0, "in a batch: {is_batch}");
     }
@@ -88,7 +92,11 @@ fn a_large_batch_is_stored_in_parts_and_seen_as_a_whole() {
     }
     let stored = |cluster: &TestCluster| {
         let member = cluster.running(leader);
-        let stream = member.hosted("A", "S").and_then(|id| member.stream(id)).expect("a replica");
+        let stream = member
+            .engine()
+            .hosted("A", "S")
+            .and_then(|id| member.engine().stream(id))
+            .expect("a replica");
         (stream.last_sequence().get(), stream.committed_sequence().get())
     };
     cluster.settle_until(|cluster| stored(cluster).0 > 0);
@@ -105,10 +113,12 @@ fn a_rollup_that_fails_for_a_while_is_repeated() {
         TestCluster::with_stream(json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }));
     cluster.fill(0..5);
     let (leader, follower) = (cluster.leader_of("S"), cluster.followers("S")[0]);
-    let id = cluster.running(follower).hosted("A", "S").expect("a replica");
+    let id = cluster.running(follower).engine().hosted("A", "S").expect("a replica");
     cluster.transit().job_time = [(follower, Duration::from_millis(50))].into();
     cluster.publish(leader, "s.a", "", &header("Nats-Rollup: sub"), "new");
-    cluster.wait_until("the roll-up's task", |cluster| !cluster.running(follower).can_apply(id));
+    cluster.wait_until("the roll-up's task", |cluster| {
+        !cluster.running(follower).engine().can_apply(id)
+    });
     cluster.disk(follower).fill_up();
     cluster.disk(follower).set_descriptors(Some(0));
     cluster.wait_until("its failure", |cluster| cluster.log().contains("failed to store"));

@@ -102,8 +102,11 @@ fn a_replica_that_stops_within_a_batch_stores_all_of_it() {
         if is_half_stored {
             cluster.seconds(2);
             let (now, member) = (cluster.now, cluster.member(follower));
-            let replica =
-                member.hosted("A", "S").and_then(|id| member.replica(id)).expect("a replica");
+            let replica = member
+                .engine()
+                .hosted("A", "S")
+                .and_then(|id| member.engine_mut().replica(id))
+                .expect("a replica");
             replica.store().truncate(2.into(), now).expect("cut");
             replica.sync().expect("synced");
             cluster.kill(follower, false);

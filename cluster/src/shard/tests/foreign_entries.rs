@@ -215,6 +215,30 @@ fn an_unreadable_configuration_takes_only_its_asset_offline() {
     assert_has!(cluster.call("STREAM.NAMES", Value::Null), { "streams": ["T"] });
 }
 
+/// A Go leader proposes these when it cannot encode a date of the configuration.
+#[test]
+fn an_assignment_without_a_configuration_stops_no_other_asset() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    let consumer = (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+    for (op, config) in [
+        (Op::UpdateStream(cluster.assignment("S")), "stream"),
+        (Op::AssignConsumer(consumer), "consumer"),
+    ] {
+        let entry = op.encode();
+        let mut json: Value = serde_json::from_slice(&entry[1..]).expect("JSON");
+        json.as_object_mut().expect("an object").remove(config);
+        cluster.propose_bytes("", &[&entry[..1], json.to_string().as_bytes()].concat());
+        cluster.seconds(1);
+    }
+    also_after_a_restart(&mut cluster, |cluster| {
+        assert_eq!(cluster.info("S.c")["error"]["err_code"], 10195);
+        assert!(cluster.send("s.a", "", "the stream goes on")["seq"].as_u64() > Some(0));
+        assert_has!(cluster.call("STREAM.NAMES", Value::Null), { "streams": ["S"] });
+    });
+    cluster.call_ok("CONSUMER.DELETE.S.c", Value::Null);
+}
+
 #[test]
 fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
     use crate::entries::stream::{Purge, PurgeRequest, StreamOp};

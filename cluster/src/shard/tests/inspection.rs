@@ -121,7 +121,7 @@ impl TestCluster {
         let (member, (stream, consumer)) =
             (&self.shards(server)[self.shard_of(server, name)], names(name));
         let cluster = member.cluster.as_deref()?;
-        let of_asset = || cluster.group_of(&asset("A", stream, consumer), member);
+        let of_asset = || cluster.group_of(&asset("A", stream, consumer), member.engine());
         if name.is_empty() { Some(cluster.meta.id) } else { of_asset() }
     }
 
@@ -132,7 +132,7 @@ impl TestCluster {
             "" => servers.meta_of(server).meta.leads.is_some(),
             _ => servers.shards(server).iter().any(|member| {
                 let leads = |cluster: &ClusterState| {
-                    cluster.leads_asset(&asset("A", stream, consumer), member)
+                    cluster.leads_asset(&asset("A", stream, consumer), member.engine())
                 };
                 member.cluster.as_deref().is_some_and(leads)
             }),
@@ -224,8 +224,11 @@ impl TestCluster {
     pub fn header_of(&mut self, stream: &str, sequence: u64) -> String {
         let leader = self.leading(stream);
         let (log, member) = (self.log(), self.member(leader));
-        let replica =
-            member.hosted("A", stream).and_then(|id| member.replica(id)).expect("a replica");
+        let replica = member
+            .engine()
+            .hosted("A", stream)
+            .and_then(|id| member.engine_mut().replica(id))
+            .expect("a replica");
         let message = replica.store().load(sequence.into());
         super::script::text(
             message.unwrap_or_else(|error| panic!("{sequence}: {error}\n{log}")).header(),

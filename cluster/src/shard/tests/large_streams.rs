@@ -35,7 +35,9 @@ fn a_stream_with_many_replicated_consumers_is_deleted_and_created_again() {
     assert!(!responses.is_empty() && responses.iter().all(|m| m.payload.ends_with(b"true}")));
     for server in 0..3 {
         assert_eq!(cluster.stored_logs(server), [] as [String; 0]);
-        assert!(!cluster.disk(server).exists(&cluster.running(server).stream_dir("A", "S")));
+        assert!(
+            !cluster.disk(server).exists(&cluster.running(server).engine().stream_dir("A", "S"))
+        );
     }
     cluster.add_stream(json!({}));
     cluster.fill(0..2);
@@ -57,11 +59,14 @@ fn an_account_with_many_groups_goes_and_comes_back() {
         cluster.allowing_syncs(|cluster| {
             cluster.drive_all(server, |member, now, out| {
                 while let Some(closing) = member.remove_account_step("A", now, out) {
-                    assert_eq!(closing.run(&member.parallel_for(), now), [] as [String; 0]);
+                    assert_eq!(
+                        closing.run(&member.engine().parallel_for(), now),
+                        [] as [String; 0]
+                    );
                 }
             });
         });
-        assert!(cluster.running(server).hosted("A", "S").is_none());
+        assert!(cluster.running(server).engine().hosted("A", "S").is_none());
         assert_eq!(cluster.stored_logs(server).len(), CONSUMERS + 1);
     }
     cluster.set_limits(AccountLimits::UNLIMITED);
@@ -188,11 +193,11 @@ fn health_is_checked_in_parts_and_misses_no_consumer() {
     assert_eq!(cluster.health_problem(host), None);
     let (mut check, mut calls) = (HealthCheck::default(), 0);
     let shard = cluster.holder(host, "S");
-    let stream = cluster.shards(host)[shard].hosted("A", "S").expect("it runs");
+    let stream = cluster.shards(host)[shard].engine().hosted("A", "S").expect("it runs");
     cluster.drive_all(host, |member, now, out| {
         for number in 0..MANY {
-            let id = member.hosted_consumer(stream, &format!("c{number}"));
-            member.remove_hosted_consumer(id, None, now, out);
+            let id = member.engine().hosted_consumer(stream, &format!("c{number}"));
+            member.engine_mut().remove_hosted_consumer(id, None, now, out);
         }
     });
     while !check.is_done {
@@ -268,7 +273,12 @@ fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
     }
     let stored = |cluster: &TestCluster| {
         let shard = &cluster.shards(leader)[cluster.holder(leader, "S")];
-        shard.hosted("A", "S").and_then(|id| shard.state_of_stream(id)).expect("it runs").messages
+        shard
+            .engine()
+            .hosted("A", "S")
+            .and_then(|id| shard.engine().state_of_stream(id))
+            .expect("it runs")
+            .messages
     };
     cluster.settle_until(|cluster| stored(cluster) > 0);
     assert!(stored(&cluster) < MESSAGES as u64 / 4);
@@ -480,7 +490,8 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
         cluster.shorten_turns();
         cluster.run_round();
         let (sent, shard) = (cluster.take(sent).len(), cluster.running(absent));
-        let state = shard.hosted("A", "S").and_then(|id| shard.state_of_stream(id));
+        let state =
+            shard.engine().hosted("A", "S").and_then(|id| shard.engine().state_of_stream(id));
         let stored = state.expect("it runs").messages as usize;
         assert_eq!(sent < MESSAGES, shortens_sender, "{sent} were sent");
         assert!((1..MESSAGES).contains(&stored), "{stored} were stored");

@@ -39,6 +39,17 @@ fn large_configurations_are_listed_in_short_pages() {
 }
 
 #[test]
+fn replies_with_large_configurations_are_limited_in_rate() {
+    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+    cluster.add_consumer(json!({ "metadata": { "a": "a".repeat(120_000) } }));
+    let mut burst = vec![("CONSUMER.INFO.S.c".to_owned(), Value::Null); 40];
+    burst.push(("STREAM.INFO.S".to_owned(), Value::Null));
+    assert_eq!(cluster.call_at_once(&burst), [&[0; 35][..], &[10167; 6]].concat());
+    cluster.seconds(1);
+    assert_eq!(error_code(&cluster.call("CONSUMER.INFO.S.c", Value::Null)), 0);
+}
+
+#[test]
 fn an_account_cannot_take_all_places_for_lists() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let leader = cluster.meta_leader().expect("a meta leader");

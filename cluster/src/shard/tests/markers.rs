@@ -17,7 +17,12 @@ fn with_markers(seconds: i64, config: &Value, test: impl Fn(&mut TestCluster)) {
 
 fn stored(cluster: &TestCluster, server: usize) -> u64 {
     let member = cluster.running(server);
-    member.hosted("A", "S").and_then(|id| member.state_of_stream(id)).expect("a replica").messages
+    member
+        .engine()
+        .hosted("A", "S")
+        .and_then(|id| member.engine().state_of_stream(id))
+        .expect("a replica")
+        .messages
 }
 
 #[test]

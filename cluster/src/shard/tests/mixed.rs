@@ -34,7 +34,9 @@ fn scale(cluster: &mut TestCluster, replicas: usize) -> Value {
 }
 
 fn hosts(cluster: &TestCluster) -> Vec<usize> {
-    (0..cluster.servers()).filter(|n| cluster.running(*n).hosted("A", "S").is_some()).collect()
+    (0..cluster.servers())
+        .filter(|n| cluster.running(*n).engine().hosted("A", "S").is_some())
+        .collect()
 }
 
 #[track_caller]

@@ -197,7 +197,9 @@ impl TestCluster {
         (0..self.servers()).filter(|server| self.runs(*server)).find(|server| {
             let member = &self.shards(*server)[self.holder(*server, stream)];
             member.cluster.as_deref().is_some_and(|cluster| {
-                let raft = cluster.group_of(&asset, member).and_then(|id| cluster.groups.raft(id));
+                let raft = cluster
+                    .group_of(&asset, member.engine())
+                    .and_then(|id| cluster.groups.raft(id));
                 raft.is_some_and(|raft| raft.leader() == Some(cluster.own))
             })
         })
@@ -234,9 +236,9 @@ impl TestCluster {
         let (stream, consumer) = asset.split_once('.').unwrap_or((asset, ""));
         let hosts = |server: &usize| {
             let member = self.running(*server);
-            let stream = member.hosted("A", stream);
+            let stream = member.engine().hosted("A", stream);
             stream.is_some_and(|id| {
-                consumer.is_empty() || member.hosted_consumer(id, consumer).is_some()
+                consumer.is_empty() || member.engine().hosted_consumer(id, consumer).is_some()
             })
         };
         (0..self.servers()).filter(|server| self.runs(*server)).filter(hosts).collect()

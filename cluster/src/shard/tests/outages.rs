@@ -648,7 +648,9 @@ fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_a
         };
         let leads = |servers: &TestCluster| {
             let mut members = (0..3).map(|n| servers.running(n));
-            members.any(|member| member.hosted("A", "S").is_some_and(|id| member.leads_stream(id)))
+            members.any(|member| {
+                member.engine().hosted("A", "S").is_some_and(|id| member.engine().leads_stream(id))
+            })
         };
         observe(&mut servers, Some(Duration::from_secs(delay)));
         if delay > 0 {

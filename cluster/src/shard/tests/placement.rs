@@ -69,7 +69,7 @@ fn streams_are_there_again_after_a_crash_of_everything() {
     let hosts = |cluster: &mut TestCluster| {
         let count = |cluster: &mut TestCluster, server| {
             (0..6)
-                .filter(|n| cluster.member(server).hosted("A", &format!("S{n}")).is_some())
+                .filter(|n| cluster.member(server).engine().hosted("A", &format!("S{n}")).is_some())
                 .count()
         };
         (0..3).map(|server| count(cluster, server)).collect::<Vec<_>>()

@@ -207,8 +207,9 @@ fn an_ephemeral_consumer_is_on_every_peer_just_while_retention_needs_it() {
         let removes = |server: usize| {
             let member = cluster.running(server);
             member
+                .engine()
                 .hosted("A", "S")
-                .and_then(|id| member.stream(id))
+                .and_then(|id| member.engine().stream(id))
                 .is_some_and(|stream| stream.removes_acknowledged())
         };
         assert!(consumer_peers(cluster, "e") == 3 || !(0..5).any(removes));

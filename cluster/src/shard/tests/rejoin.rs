@@ -47,7 +47,8 @@ fn a_server_learns_what_was_created_changed_deleted_and_recreated_meanwhile() {
         );
         assert_eq!(cluster.stored_logs(away), cluster.stored_logs((away + 1) % 3));
         let member = cluster.running(away);
-        let consumers = member.running_consumers(member.hosted("A", "S").expect("a replica"));
+        let consumers =
+            member.engine().running_consumers(member.engine().hosted("A", "S").expect("a replica"));
         let names: Vec<&str> = consumers.iter().map(|(name, ..)| name.as_str()).collect();
         assert_eq!(names, ["again", "c", "new", "push"]);
         ["S.c", "S.again", "S.push"].into_iter().for_each(|name| cluster.hand_over(name, away));
@@ -267,7 +268,8 @@ fn a_stream_that_is_deleted_in_a_catch_up_stays_deleted() {
     cluster.mute(&[]);
     cluster.seconds(10);
     assert!(
-        cluster.running(away).hosted("A", "S").is_none() && cluster.stored_logs(away).is_empty()
+        cluster.running(away).engine().hosted("A", "S").is_none()
+            && cluster.stored_logs(away).is_empty()
     );
     assert!(
         cluster.cluster_of(away).replication.inboxes.is_empty()

@@ -134,7 +134,11 @@ fn a_replica_is_unhealthy_from_the_moment_it_finds_damage_until_it_is_repaired()
     damage(&cluster, follower, 4);
     cluster.mute(&["$JSC.R."]);
     let member = cluster.member(follower);
-    let replica = member.hosted("A", "S").and_then(|id| member.replica(id)).expect("a replica");
+    let replica = member
+        .engine()
+        .hosted("A", "S")
+        .and_then(|id| member.engine_mut().replica(id))
+        .expect("a replica");
     assert!(replica.is_lost(5.into()));
     for _ in 0..2 {
         let problem = cluster.health_problem(follower).expect("a problem");

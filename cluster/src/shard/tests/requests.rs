@@ -266,7 +266,7 @@ fn a_new_stream_is_ready_without_an_election_timeout_and_answers_for_its_info_me
         r#"{"name":"S","num_replicas":3}"#,
     );
     cluster.wait_until("the assignment", |cluster| {
-        (0..3).all(|at| cluster.running(at).hosted("A", "S").is_some())
+        (0..3).all(|at| cluster.running(at).engine().hosted("A", "S").is_some())
     });
     for _ in 0..10 {
         cluster.publish(1, "$JS.API.STREAM.INFO.S", "info", "", "");
@@ -343,7 +343,8 @@ fn deleted_assets_leave_no_group_log_subscription_or_reservation() {
     let traces = |servers: &TestCluster| {
         let of = |server| {
             let (member, cluster) = (servers.running(server), servers.cluster_of(server));
-            let reserved = member.usage().reserved.get(jetstream::config::StorageType::File);
+            let reserved =
+                member.engine().usage().reserved.get(jetstream::config::StorageType::File);
             let groups =
                 cluster.groups_of.len() + cluster.stream_replicas.len() + cluster.consumers.len();
             (

@@ -366,7 +366,11 @@ fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
     // The state of a replica that has got the snapshot before the assignment with the source.
     for server in 0..3 {
         let member = cluster.member(server);
-        let replica = member.hosted("A", "T").and_then(|id| member.replica(id)).expect("a replica");
+        let replica = member
+            .engine()
+            .hosted("A", "T")
+            .and_then(|id| member.engine_mut().replica(id))
+            .expect("a replica");
         let position = jetstream::store::source_positions::SourcePosition {
             sequence: 7,
             ..Default::default()
@@ -405,7 +409,7 @@ fn a_new_retention_takes_effect_when_every_peer_has_every_consumer() {
     let running = |cluster: &TestCluster| {
         let config = |server| {
             let member = cluster.running(server);
-            json!(member.stream(member.hosted("A", "S")?)?.config().retention)
+            json!(member.engine().stream(member.engine().hosted("A", "S")?)?.config().retention)
                 .as_str()
                 .map(str::to_owned)
         };

@@ -46,7 +46,7 @@ fn streams_are_spread_over_the_shards_and_found_again_when_their_number_changes(
     let mut cluster = with_streams([4, 2, 3], 16, 3);
     for server in 0..3 {
         let held: Vec<usize> =
-            cluster.shards(server).iter().map(|shard| shard.totals().streams).collect();
+            cluster.shards(server).iter().map(|shard| shard.engine().totals().streams).collect();
         assert!(held[0] == 0 && held[1..].iter().all(|count| *count > 0), "{held:?}");
         assert_eq!(held.iter().sum::<usize>(), 16);
         assert_eq!(
@@ -74,7 +74,7 @@ fn a_server_that_was_away_removes_deleted_streams_and_logs_on_all_shards() {
     cluster.discard_log(None);
     cluster.start(2);
     assert_all_served(&mut cluster, 3);
-    assert_eq!(cluster.meta_shard(2).stored_stream_names().len(), 3);
+    assert_eq!(cluster.meta_shard(2).engine().stored_stream_names().len(), 3);
     assert_eq!(cluster.stored_logs(2).len(), 6);
 }
 

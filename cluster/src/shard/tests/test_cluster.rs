@@ -410,7 +410,7 @@ impl TestCluster {
             ..self.settings.clone()
         };
         let shared = self.drive(server, META_SHARD, |engine, now, port| {
-            Shared::open(engine, &settings, now, port)
+            Shared::open(engine.engine(), &settings, now, port)
         });
         if self.disks[server].is_crashed() {
             return self.kill(server, false);
@@ -431,10 +431,10 @@ impl TestCluster {
     /// Adds an account to a server, if it runs, or changes it.
     fn set_account(&mut self, server: usize, facts: &AccountSpec) {
         self.drive_all(server, |member, now, out| {
-            if member.shard().index == META_SHARD {
-                member.admit_account(facts).expect("there is room");
+            if member.engine().shard().index == META_SHARD {
+                member.engine_mut().admit_account(facts).expect("there is room");
             }
-            member.apply_account(facts.clone(), true, now, out);
+            member.engine_mut().apply_account(facts.clone(), true, now, out);
             member.accounts_changed(now, out);
         });
     }
@@ -504,7 +504,7 @@ impl TestCluster {
 
     /// The number of the shard that would hold a stream.
     pub fn holder(&self, server: usize, stream: &str) -> usize {
-        self.meta_shard(server).shard().holder_of(ACCOUNT, stream)
+        self.meta_shard(server).engine().shard().holder_of(ACCOUNT, stream)
     }
 
     /// The shard of the stream `S`. By default it is the only one with streams.
@@ -567,11 +567,14 @@ impl TestCluster {
         let mut replicas = Vec::new();
         for (server, shards) in self.members.iter_mut().enumerate() {
             let Some(member) =
-                shards.iter_mut().find(|member| member.shard().holds(ACCOUNT, stream))
+                shards.iter_mut().find(|member| member.engine().shard().holds(ACCOUNT, stream))
             else {
                 continue;
             };
-            let Some(replica) = member.hosted(ACCOUNT, stream).and_then(|id| member.replica(id))
+            let Some(replica) = member
+                .engine()
+                .hosted(ACCOUNT, stream)
+                .and_then(|id| member.engine_mut().replica(id))
             else {
                 continue;
             };
@@ -762,9 +765,11 @@ impl TestCluster {
             is_busy = true;
             self.drive(server, shard, |member, now, port| member.work(now, port));
         }
-        for (to, message) in self.members[server][shard].take_shard_messages() {
+        for (to, message) in self.members[server][shard].engine_mut().take_shard_messages() {
             is_busy = true;
-            self.drive(server, to, |member, now, port| member.shard_message(message, now, port));
+            self.drive(server, to, |member, now, port| {
+                member.engine_mut().shard_message(message, now, port)
+            });
         }
         for (to, command) in self.members[server][shard].take_commands() {
             is_busy = true;
@@ -820,7 +825,7 @@ impl TestCluster {
             if is_there != known {
                 self.router.watched.insert((server, shard, id), (account, subject, is_there));
                 self.drive(server, shard, |member, now, port| {
-                    member.interest_changed(id, is_there, now, port)
+                    member.engine_mut().interest_changed(id, is_there, now, port)
                 });
             }
         }

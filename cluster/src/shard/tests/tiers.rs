@@ -181,7 +181,12 @@ fn usage_and_reservations_follow_the_replicas_through_scaling_losses_and_purges(
     let reserved = |cluster: &TestCluster| -> i64 {
         (0..3)
             .map(|server| {
-                cluster.running(server).usage().reserved.get(jetstream::config::StorageType::File)
+                cluster
+                    .running(server)
+                    .engine()
+                    .usage()
+                    .reserved
+                    .get(jetstream::config::StorageType::File)
             })
             .sum()
     };

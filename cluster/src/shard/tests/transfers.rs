@@ -242,3 +242,16 @@ fn acknowledged_jobs_leave_a_work_queue_that_scales_down_or_moves() {
         assert_eq!(cluster.content("S"), numbers(0..0), "{replicas}");
     }
 }
+
+/// A Go server skips a stream without these files, and a power loss may take its whole directory.
+#[test]
+fn a_new_replica_has_durable_metadata() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    for server in 0..3 {
+        cluster.kill(server, true);
+        for file in ["meta.inf", "meta.sum"] {
+            let path = std::path::Path::new("/js/A/streams/S").join(file);
+            assert!(jetstream::disk::Disk::exists(cluster.disk(server), &path), "{server}: {file}");
+        }
+    }
+}

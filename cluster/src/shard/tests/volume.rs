@@ -123,8 +123,8 @@ fn more_streams_than_may_catch_up_at_once_refill_a_server_that_is_restarted_mean
     cluster.mute(&[]);
     cluster.converge();
     for name in &names {
-        let id = cluster.running(1).hosted("A", name).expect("a replica");
-        let stored = cluster.running(1).stream(id).expect("a stream").last_sequence();
+        let id = cluster.running(1).engine().hosted("A", name).expect("a replica");
+        let stored = cluster.running(1).engine().stream(id).expect("a stream").last_sequence();
         assert_eq!(stored.get(), 5, "{name} is healthy without its messages");
     }
     for name in &names {

@@ -101,7 +101,7 @@ impl Shard {
         account: &str,
         config: StreamConfig,
         created: DateTime,
-        is_copy: bool,
+        is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(u64, bool), ApiError> {
@@ -109,7 +109,10 @@ impl Shard {
             let opened = self.take_opened(account, &config.name);
             let store = opened.and_then(|mut opened| opened.take_stream(account, &config));
             let (store, at) = (store.unwrap_or(Err(StoreError::Closed)), created.to_timestamp());
-            return Ok((self.add_new_stream(account, config, at, store, is_copy, now, out)?, true));
+            return Ok((
+                self.add_new_stream(account, config, at, store, is_replica, now, out)?,
+                true,
+            ));
         }
         let dir = paths::stream(&self.settings.store_dir, account, &config.name);
         let found = self.disk.exists(&dir).then(|| self.files().find_stream(account, &dir));
@@ -133,14 +136,20 @@ impl Shard {
                     .map_err(|error| ErrorKind::StreamCreate.with(error))?;
             }
             self.catalog.assignments().assign(account, &config);
-            let id =
-                self.open_new_stream(account, config, created.to_timestamp(), is_copy, now, out)?;
+            let id = self.open_new_stream(
+                account,
+                config,
+                created.to_timestamp(),
+                is_replica,
+                now,
+                out,
+            )?;
             return Ok((id, true));
         };
         let mut opened = self.take_opened(account, &config.name).unwrap_or_default();
         let store = opened.take_stream(account, &config);
         let store = store
-            .unwrap_or_else(|| self.files().reopen(account, &found.meta, &config, is_copy, now));
+            .unwrap_or_else(|| self.files().reopen(account, &found.meta, &config, is_replica, now));
         let store = store.map_err(|error| {
             let text = format!("Error recreating stream '{account} > {}': {error}", config.name);
             out.log(Level::Error, &text);
@@ -148,8 +157,8 @@ impl Shard {
         })?;
         let created = created.to_timestamp();
         let ids = opened.take_ids(account, &config.name);
-        let id = self.add_replica(account, config, created, (store, ids), is_copy, now, out);
-        if !is_copy {
+        let id = self.add_replica(account, config, created, (store, ids), is_replica, now, out);
+        if !is_replica {
             self.finish_batches(id, &dir, now, out);
         }
         Ok((id, false))
@@ -244,7 +253,7 @@ impl Shard {
         name: &str,
         config: ConsumerConfig,
         created: DateTime,
-        is_copy: bool,
+        is_replica: bool,
         initial: Option<ConsumerState>,
         now: Timestamp,
         out: &mut dyn Host,
@@ -270,7 +279,7 @@ impl Shard {
             return Err(not_created(name, &error, out));
         }
         // A stream that rests is starting, and its consumers are not asked for again.
-        let is_slow = !is_copy
+        let is_slow = !is_replica
             && !entry.is_busy()
             && !Consumer::starts_quickly(&config, entry.stream.store());
         let can_lend = entry.can_lend_to_reader();
@@ -285,7 +294,7 @@ impl Shard {
         }
         let directory = self.consumer_directory(stream).ok_or_else(not_found)?;
         let mut found = self.new_consumer(stream, name, created, now).ok_or_else(not_found)?;
-        (found.recovering, found.asleep) = (is_there && !is_copy, is_copy);
+        (found.recovering, found.asleep) = (is_there && !is_replica, is_replica);
         if is_slow && !is_there && initial.is_none() {
             if !can_lend {
                 return Ok(None);
@@ -307,22 +316,23 @@ impl Shard {
         }
         let open = || open_consumer(&directory, storage, name, created, config.clone());
         // A replica's state is in its log. Any state in its files predates the log.
-        let earlier = (is_copy && is_there).then(open).and_then(Result::ok);
+        let earlier = (is_replica && is_there).then(open).and_then(Result::ok);
         let earlier =
             earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
-        let opened = if is_copy { ConsumerStore::in_memory(name, config.clone()) } else { open() };
+        let opened =
+            if is_replica { ConsumerStore::in_memory(name, config.clone()) } else { open() };
         let store = &mut self.streams.get_mut(&stream).ok_or_else(not_found)?.stream;
         // No log has the initial state of a replica, so its files must.
-        let saves = is_copy && earlier.is_none() && initial.is_some();
+        let saves = is_replica && earlier.is_none() && initial.is_some();
         let made = opened.and_then(|mut own| {
             let mut committed = None;
-            if is_copy {
+            if is_replica {
                 committed = earlier.or(initial);
             } else if let Some(state) = initial.filter(|_| !own.has_state()) {
                 own.force_update(state, now)?;
             }
             let mut made = found.start(store.store(), own, &AlwaysInterested)?;
-            committed.map_or(Ok(()), |state| made.restore_agreement(state))?;
+            committed.map_or(Ok(()), |state| made.restore_committed(state))?;
             Ok(made)
         });
         let added = made.and_then(|made| self.add_consumer(stream, made, now, out));
@@ -330,7 +340,8 @@ impl Shard {
         if let Some(entry) = self.streams.consumer_mut(id).filter(|_| saves) {
             entry.handover = Handover::Unsaved;
         }
-        if is_copy && !saves && stored.is_none_or(|stored| !is_there || stored.config != config) {
+        if is_replica && !saves && stored.is_none_or(|stored| !is_there || stored.config != config)
+        {
             self.store_replica_config(id, now, out);
         }
         Ok(Some(id))

@@ -77,7 +77,7 @@ impl Shard {
         if config.storage == StorageType::Memory {
             return self.open_new_stream(account, config, now, false, now, out).map(Some);
         }
-        let create = Box::new(self.store_creator(account, &config, now, now));
+        let create = Box::new(self.store_creator(account, &config, now, false, now));
         let store = Arc::new(Mutex::new(PendingStore { create: Some(create), result: None }));
         let requester = PendingRequest::new(request);
         let _charge = self.backlog.charge(requester.bytes());
@@ -149,20 +149,25 @@ impl Shard {
         account: &str,
         config: StreamConfig,
         created: Timestamp,
-        is_copy: bool,
+        is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<u64> {
-        let store = self.store_creator(account, &config, created, now)();
-        self.add_new_stream(account, config, created, store, is_copy, now, out)
+        let store = self.store_creator(account, &config, created, is_replica, now)();
+        self.add_new_stream(account, config, created, store, is_replica, now, out)
     }
 
     /// A function that creates the store of a stream that control has recorded, on any thread.
+    ///
+    /// A replica's store is synced at once, because its next sync may be minutes away. Until then its
+    /// metadata has no name that a Go server reads, and a power loss may take its directory, with the
+    /// only copy of its unreplicated consumers.
     pub(crate) fn store_creator(
         &self,
         account: &str,
         config: &StreamConfig,
         created: Timestamp,
+        is_replica: bool,
         now: Timestamp,
     ) -> impl FnOnce() -> NewStore + Send + use<> {
         let siblings =
@@ -186,6 +191,9 @@ impl Shard {
                 // The leftovers of another stream, or of an interrupted creation, have a different configuration or none.
                 store.update_config(config, now)?;
             }
+            if is_replica {
+                store.sync()?;
+            }
             Ok(store)
         }
     }
@@ -198,7 +206,7 @@ impl Shard {
         config: StreamConfig,
         created: Timestamp,
         store: NewStore,
-        is_copy: bool,
+        is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<u64> {
@@ -209,10 +217,10 @@ impl Shard {
             self.catalog.assignments().unassign(account, &config.name);
             ErrorKind::StreamCreate.with("error creating store for stream")
         })?;
-        let id = self.add_replica(account, config, created, (store, None), is_copy, now, out);
+        let id = self.add_replica(account, config, created, (store, None), is_replica, now, out);
         if let Some(entry) = self.streams.get_mut(&id) {
-            entry.is_new = entry.stream.config().storage == StorageType::File;
-            if !is_copy {
+            entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
+            if !is_replica {
                 entry.stream.advise(Action::Create, now);
                 entry.stream.start(now);
             }

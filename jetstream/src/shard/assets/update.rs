@@ -120,7 +120,7 @@ impl Shard {
         config: StreamConfig,
         created: Timestamp,
         (store, ids): (Box<dyn Store>, Option<Box<RecentIds>>),
-        is_copy: bool,
+        is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> u64 {
@@ -158,7 +158,7 @@ impl Shard {
         let name = config.name.clone();
         let mut stream = Stream::new(config, created, store, context);
         stream.set_recent_ids(ids);
-        if is_copy {
+        if is_replica {
             stream.replicate(self.queue_limits(), now);
         }
         let entry = StreamEntry {

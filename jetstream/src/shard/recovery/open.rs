@@ -144,7 +144,8 @@ impl Shard {
         let (owner, wanted) = (account.to_owned(), config.clone());
         if !self.disk.exists(&dir) {
             self.catalog.assignments().assign(account, config);
-            let create = self.store_creator(account, config, created.to_timestamp(), now);
+            let create =
+                self.store_creator(account, config, created.to_timestamp(), is_replica, now);
             self.created_ahead.insert(key.clone(), StreamMeta { created, config: config.clone() });
             self.start_opening(JobClass::Short, key, move || {
                 Opened::stream(&owner, wanted, create(), now)

@@ -195,7 +195,7 @@ impl Shard {
         (found.recovering, found.asleep) = (store.has_state(), is_replica);
         let stream_entry = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
         let mut consumer = found.start(stream_entry.stream.store(), store, &AlwaysInterested)?;
-        state.map_or(Ok(()), |state| consumer.restore_agreement(state))?;
+        state.map_or(Ok(()), |state| consumer.restore_committed(state))?;
         let entry = stream_entry.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
         let former = std::mem::replace(&mut entry.consumer, consumer);
         if is_replica {

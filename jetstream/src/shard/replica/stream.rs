@@ -158,6 +158,15 @@ impl Shard {
         Ok(())
     }
 
+    /// Makes a replica that has left its group forget its position in that log. Its next log then begins
+    /// with the state of its store, which tells new peers what to fetch.
+    pub fn restart_replica(&mut self, id: u64, now: Timestamp) {
+        let limits = self.queue_limits();
+        if let Some(entry) = self.streams.get_mut(&id).filter(|it| it.stream.is_replicated()) {
+            entry.stream.replicate(limits, now);
+        }
+    }
+
     /// Starts a task that syncs an unreplicated stream in files, which becomes a replica as soon as that is done. Returns
     /// whether it did; [`TaskEvent::Ready`] then follows. An error shows in [`Shard::replicate_stream`].
     pub fn spawn_replicate(&mut self, id: u64) -> bool {

@@ -278,6 +278,12 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
     outcome.is_ok()
 }
 
+/// A catch-up skipped a key's replaced value, and a key list began before the new one was applied.
+#[test]
+fn a_key_list_after_a_catch_up_has_every_key() {
+    assert!(run(184, &mut Coverage::new()));
+}
+
 #[test]
 fn replay_is_never_seen_and_gives_the_same_state() {
     let seeds = std::env::var("REPLAY_SEEDS").unwrap_or_else(|_| "0..60".to_owned());

@@ -246,7 +246,8 @@ impl TestCluster {
         };
         let mut parts = Vec::new();
         self.drive_all(server, |member, now, out| {
-            let mut part = member.account_detail(ACCOUNT, &wanted, &Default::default(), now, out);
+            let mut part =
+                member.engine_mut().account_detail(ACCOUNT, &wanted, &Default::default(), now, out);
             part.iter_mut().for_each(|part| member.add_cluster_details(part, true, now));
             assert!(part.as_ref().is_none_or(|part| part.rest.is_none()), "too many for one part");
             parts.extend(part);

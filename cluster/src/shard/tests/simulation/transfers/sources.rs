@@ -53,20 +53,20 @@ impl Workload for Sources {
     fn start(cluster: &mut TestCluster, mut random: Random) -> Sources {
         let retention = pick(&mut random, &RETENTIONS);
         let origin = Producer::new(cluster, "ORIGIN", retention, 3);
-        let mut replica = json!({ "name": "COPY", "retention": pick(&mut random, &RETENTIONS) });
+        let mut copy = json!({ "name": "COPY", "retention": pick(&mut random, &RETENTIONS) });
         let mut late = None;
         if random.below(3) == 0 {
-            replica["mirror"] = json!({ "name": "ORIGIN" });
+            copy["mirror"] = json!({ "name": "ORIGIN" });
         } else {
-            replica["sources"] = json!([{ "name": "ORIGIN" }]);
+            copy["sources"] = json!([{ "name": "ORIGIN" }]);
             let mut producer =
                 Producer::new(cluster, "LATE", pick(&mut random, &RETENTIONS[..2]), 1);
             (0..5).for_each(|_| producer.publish(cluster));
             let start = pick(&mut random, &[None, Some("2020-01-01T00:00:00Z")]);
             late = Some((producer, json!({ "name": "LATE", "opt_start_time": start })));
         }
-        cluster.record(&replica.to_string());
-        cluster.add_stream(replica);
+        cluster.record(&copy.to_string());
+        cluster.add_stream(copy);
         let worker = Worker::new(cluster, "COPY", "c", 0);
         // An interest stream keeps nothing until the consumer of its copy exists.
         cluster.seconds(1);
