@@ -92,7 +92,7 @@ fn a_reference_against_the_direction_is_noticed() {
     );
 }
 
-/// Otherwise links would not learn of the subscription (ARCHITECTURE.md, "Connections to other servers").
+/// Otherwise links would not learn of the subscription (docs/internals/connections.md).
 #[test]
 fn only_the_account_changes_its_subscriptions() {
     for (path, text) in files(&source()) {

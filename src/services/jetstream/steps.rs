@@ -1,4 +1,4 @@
-//! How long threads hold a shard's lock. Benches read that; see ARCHITECTURE.md, "Long work beside a shard".
+//! How long threads hold a shard's lock. Benches read that; see docs/internals/scheduling.md.
 
 use nix::time::{ClockId, clock_gettime};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

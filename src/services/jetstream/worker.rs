@@ -53,7 +53,7 @@ use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long a pass works on each of priority messages, other messages and deliveries. Timers get half of that, the
-/// end of a job and the commit a quarter. Together they stay below the 10 ms for which a step may hold a shard.
+/// end of a job and the commit a quarter.
 const SLICE: Duration = Duration::from_millis(2);
 /// What handing in a message costs besides its bytes.
 const COST_OF_MESSAGE: usize = 256;
