@@ -73,7 +73,7 @@ impl WaitingRequest {
 pub(super) struct WaitingQueue {
     requests: VecDeque<WaitingRequest>,
     /// How many may wait.
-    max: usize,
+    max: u32,
     /// Whether they are ordered by rank.
     ranked: bool,
     /// Requests that end when there is nothing to deliver.
@@ -101,7 +101,8 @@ pub(super) struct Full;
 
 impl WaitingQueue {
     pub(super) fn new(max: usize, ranked: bool) -> Self {
-        WaitingQueue { max: max.min(MAX_WAITING), ranked, ..WaitingQueue::default() }
+        let max = u32::try_from(max.min(MAX_WAITING)).unwrap_or(u32::MAX);
+        WaitingQueue { max, ranked, ..WaitingQueue::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -117,7 +118,7 @@ impl WaitingQueue {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.requests.len() >= self.max || self.bytes >= MAX_WAITING_BYTES
+        self.requests.len() >= self.max as usize || self.bytes >= MAX_WAITING_BYTES
     }
 
     /// Whether any request ends when there is nothing to deliver.
@@ -250,7 +251,7 @@ impl WaitingQueue {
 
     /// Checks what the structure relies on.
     pub(super) fn check_invariants(&self) {
-        assert!(self.requests.len() <= self.max.max(1));
+        assert!(self.requests.len() <= self.max.max(1) as usize);
         assert_eq!(self.no_wait as usize, self.requests.iter().filter(|r| r.no_wait).count());
         assert!(!self.ranked || self.requests.iter().is_sorted_by_key(WaitingRequest::rank));
         let due = self.requests.iter().filter_map(WaitingRequest::deadline).min();

@@ -4,7 +4,7 @@
 //! * [`banner`]: the lines logged at start;
 //! * [`pid_file`], [`ports_file`]: the files that name the process and its ports;
 //! * [`signals`]: delivery of signals to the server;
-//! * [`signal_command`]: `--signal`;
+//! * [`signal_command`]: the flag `--signal`;
 //! * [`notify`]: telling systemd that the server is ready;
 //! * [`panic`](mod@panic): ending the process when a thread panics;
 //! * [`usage`]: processor and memory use, as `/varz` shows them;

@@ -60,6 +60,12 @@ pub fn with_must_staple(params: &mut CertificateParams) {
     params.custom_extensions.push(extension);
 }
 
+impl Default for Authority {
+    fn default() -> Authority {
+        Authority::new()
+    }
+}
+
 impl Authority {
     /// An authority whose own certificate this one has issued.
     pub fn below(&self, edit: impl FnOnce(&mut CertificateParams)) -> Authority {

@@ -92,6 +92,12 @@ impl Credentials {
     }
 }
 
+impl Default for Realm {
+    fn default() -> Realm {
+        Realm::new()
+    }
+}
+
 impl Realm {
     pub fn new() -> Realm {
         let operator = KeyPair::new_operator();

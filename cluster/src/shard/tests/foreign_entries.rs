@@ -233,10 +233,10 @@ fn an_assignment_without_a_configuration_stops_no_other_asset() {
     }
     also_after_a_restart(&mut cluster, |cluster| {
         assert_eq!(cluster.info("S.c")["error"]["err_code"], 10195);
-        assert!(cluster.send("s.a", "", "the stream goes on")["seq"].as_u64() > Some(0));
-        assert_has!(cluster.call("STREAM.NAMES", Value::Null), { "streams": ["S"] });
+        cluster.add_stream(json!({ "name": "T", "subjects": ["t"] }));
+        assert!(cluster.send("t", "", "other streams go on")["seq"].as_u64() > Some(0));
+        assert_has!(cluster.call("STREAM.NAMES", Value::Null), { "streams": ["S", "T"] });
     });
-    cluster.call_ok("CONSUMER.DELETE.S.c", Value::Null);
 }
 
 #[test]

@@ -42,9 +42,10 @@ fn large_configurations_are_listed_in_short_pages() {
 fn replies_with_large_configurations_are_limited_in_rate() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.add_consumer(json!({ "metadata": { "a": "a".repeat(120_000) } }));
-    let mut burst = vec![("CONSUMER.INFO.S.c".to_owned(), Value::Null); 40];
+    // Each of the three servers admits 4 MB at once. A small reply is never refused.
+    let mut burst = vec![("CONSUMER.INFO.S.c".to_owned(), Value::Null); 120];
     burst.push(("STREAM.INFO.S".to_owned(), Value::Null));
-    assert_eq!(cluster.call_at_once(&burst), [&[0; 35][..], &[10167; 6]].concat());
+    assert_eq!(cluster.call_at_once(&burst), [&[0; 3 * 34 + 1][..], &[10167; 3 * 6]].concat());
     cluster.seconds(1);
     assert_eq!(error_code(&cluster.call("CONSUMER.INFO.S.c", Value::Null)), 0);
 }

@@ -429,7 +429,9 @@ impl Shard {
         if let Some(found) = quickly(entry.stream.store(), &mut { ALLOWANCE }, |it| get.find(it)) {
             return get_response(Ok(found), no_headers);
         }
-        let short = move |store: &mut dyn Store| briefly(store, |it| get.find(it)).ok_or(get);
+        let short = move |store: &mut dyn Store| {
+            briefly(store, |it| get.find(it)).ok_or_else(|| Box::new(get))
+        };
         self.serve_on_store(
             request,
             id,

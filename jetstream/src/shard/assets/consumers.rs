@@ -126,6 +126,14 @@ impl StreamEntry {
     }
 }
 
+/// The work that creates a consumer, with its files, on its stream's store.
+pub(crate) trait CreateConsumer:
+    FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send
+{
+}
+
+impl<F: FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send> CreateConsumer for F {}
+
 impl Shard {
     pub(crate) fn consumer_limits(&self, account: &str, replicas: i64) -> ConsumerLimits {
         let limits = self
@@ -172,8 +180,7 @@ impl Shard {
         stream_id: u64,
         mut config: ConsumerConfig,
         now: Timestamp,
-    ) -> Option<(String, Cost, impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>)>
-    {
+    ) -> Option<(String, Cost, impl CreateConsumer + use<>)> {
         let mut name = config.given_name().to_owned();
         if name.is_empty() {
             name = admission::generated_name(self.random.next());
