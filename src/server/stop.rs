@@ -2,9 +2,13 @@
 
 use super::Server;
 use crate::base::closed::ClosedState;
+use crate::base::config::options::auth::ConnectionType;
 use crate::connections::worker::Message;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// How long a shutdown waits for MQTT connections to close: one that does not read takes longer.
+const MAX_WILL_WAIT: Duration = Duration::from_secs(1);
 
 impl Server {
     /// Stops the server: listeners are closed, connections flushed and closed, threads ended.
@@ -18,6 +22,7 @@ impl Server {
         if let Some(system) = self.system() {
             system.shut_down();
         }
+        self.close_mqtt_clients();
         self.hand_over_leadership();
         self.close_monitoring();
         self.hash_pool.stop();
@@ -42,6 +47,25 @@ impl Server {
         self.lifetime.join_threads();
         self.log.noticef(format_args!("Server Exiting.."));
         self.lifetime.end_shutdown();
+    }
+
+    /// Closes the MQTT connections while JetStream and links can still take their wills.
+    fn close_mqtt_clients(&self) {
+        let open = || {
+            let mut clients = self.clients();
+            clients.retain(|client| {
+                matches!(client.kind, ConnectionType::Mqtt | ConnectionType::MqttWs)
+            });
+            clients
+        };
+        let clients = open();
+        let Some(last) = clients.last().map(|client| client.cid) else { return };
+        clients.iter().for_each(|client| self.close_client(client, ClosedState::ServerShutdown));
+        let until = Instant::now() + MAX_WILL_WAIT;
+        // Clients are ordered by id, and some may have connected again.
+        while open().first().is_some_and(|client| client.cid <= last) && Instant::now() < until {
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 
     fn hand_over_leadership(&self) {

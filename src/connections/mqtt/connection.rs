@@ -697,6 +697,8 @@ impl Connection {
             // As in the reference, a 3.1.1 client's will is not sent when a new connection replaces it.
             if !(replaced && session.version == Version::V311) {
                 leave.will = self.send_will(tools, io);
+                // A shutdown takes the will for published once this connection is gone.
+                io.hand_over_others();
             }
         }
         let peer = self.peer.take();

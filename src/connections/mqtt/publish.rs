@@ -258,9 +258,7 @@ impl Connection {
         {
             self.hub.publishers.add(session);
         }
-        if let Some(session) = &self.session {
-            session.sent();
-        }
+        let number = self.session.as_ref().map_or(0, |session| session.begin_request());
         self.await_confirmation(io);
         let replies = self.peer.as_ref().map_or("", |peer| &peer.names.replies);
         let mut reply = Reply::new();
@@ -268,7 +266,7 @@ impl Connection {
         reply.extend_from_slice(b"MS.");
         reply.extend_from_slice(Decimal::new(self.shared().cid).as_bytes());
         reply.extend_from_slice(&[b'.', what]);
-        reply.extend_from_slice(Decimal::new(u64::from(id)).as_bytes());
+        reply.extend_from_slice(Decimal::new(u64::from(number) << 16 | u64::from(id)).as_bytes());
         reply
     }
 

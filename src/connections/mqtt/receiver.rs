@@ -538,17 +538,19 @@ pub(super) fn is_overloaded(response: &[u8]) -> bool {
     memchr::memmem::find(response, br#""err_code":10167"#).is_some()
 }
 
-/// Handles JetStream's response to a client's request. The subject's last token holds the request kind and the
-/// packet id; the token before it is the connection id.
+/// Handles JetStream's response to a client's request. The subject's last token holds the request kind, then its
+/// number and the packet id as one integer; the token before it is the connection id.
 fn respond(publishers: &Publishers, stager: &mut Stager, message: &Message<'_>) {
     let mut tokens = message.subject.rsplit(|byte| *byte == b'.');
     let (Some(last), Some(connection)) = (tokens.next(), tokens.next()) else { return };
     let Some((what, digits)) = last.split_first() else { return };
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u64>().ok();
     let session = number(connection).and_then(|connection| publishers.get(connection));
-    let (Some(session), Some(id)) = (session, number(digits)) else { return };
-    let Ok(id) = u16::try_from(id) else { return };
-    session.confirmed();
+    let (Some(session), Some(both)) = (session, number(digits)) else { return };
+    if !u32::try_from(both >> 16).is_ok_and(|request| session.confirm(request)) {
+        return;
+    }
+    let id = (both & 0xffff) as u16;
     let (_, payload) = parts(message);
     let failed = memchr::memmem::find(payload, b"\"error\"").is_some();
     let reply = match (*what, failed) {

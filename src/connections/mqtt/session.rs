@@ -6,9 +6,9 @@ use crate::connections::reactors::Reactors;
 use crate::core::peers::ClientShared;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use parser::mqtt::Version;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 /// Size limit for live messages held back for a new subscription. Beyond it, they overtake its retained messages.
 const MAX_HELD_BYTES: usize = 1024 * 1024;
@@ -19,6 +19,15 @@ struct Held {
     packets: Vec<u8>,
     /// The subjects of held messages that are also retained, whose retained copy must not be sent as well.
     retained: Vec<Box<[u8]>>,
+}
+
+/// The requests that JetStream has to confirm, by number. One may get several replies, from the
+/// streams on both sides of a leafnode, and the client may have used its packet id again by then.
+#[derive(Default)]
+struct Requests {
+    last: u32,
+    unconfirmed: BTreeSet<u32>,
+    confirmed: u32,
 }
 
 /// A connected client's session.
@@ -39,9 +48,7 @@ pub struct Session {
     deliveries: Mutex<Option<Box<Deliveries>>>,
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<Held>>>,
-    /// The number of requests sent that JetStream has to confirm; see [`Session::sent`].
-    sent: AtomicU32,
-    confirmed: AtomicU32,
+    requests: Mutex<Requests>,
     /// The packet ids of retained QoS 1 messages, each of which needs two confirmations.
     doubly: Mutex<Vec<u16>>,
 }
@@ -65,8 +72,7 @@ impl Session {
             limit: AtomicU16::new(limit),
             deliveries: Mutex::new(None),
             held: Mutex::new(None),
-            sent: AtomicU32::new(0),
-            confirmed: AtomicU32::new(0),
+            requests: Mutex::default(),
             doubly: Mutex::default(),
         })
     }
@@ -130,20 +136,27 @@ impl Session {
         true
     }
 
-    /// Counts a request that JetStream has to confirm.
-    pub fn sent(&self) {
-        self.sent.fetch_add(1, Ordering::Relaxed);
+    /// Records a request that JetStream has to confirm, and returns its number.
+    pub fn begin_request(&self) -> u32 {
+        let mut requests = self.requests.lock();
+        let number = requests.last.wrapping_add(1);
+        requests.last = number;
+        requests.unconfirmed.insert(number);
+        number
     }
 
-    /// Counts a confirmation from JetStream.
-    pub fn confirmed(&self) {
-        self.confirmed.fetch_add(1, Ordering::Relaxed);
+    /// Records a reply to the request of this number. Returns whether it is the first.
+    pub fn confirm(&self, number: u32) -> bool {
+        let mut requests = self.requests.lock();
+        let is_first = requests.unconfirmed.remove(&number);
+        requests.confirmed = requests.confirmed.wrapping_add(u32::from(is_first));
+        is_first
     }
 
     /// Returns the number of confirmations, and whether all requests are confirmed.
     pub fn progress(&self) -> (u32, bool) {
-        let confirmed = self.confirmed.load(Ordering::Relaxed);
-        (confirmed, confirmed == self.sent.load(Ordering::Relaxed))
+        let requests = self.requests.lock();
+        (requests.confirmed, requests.unconfirmed.is_empty())
     }
 
     /// Records that this packet is stored twice and may be acknowledged only after both confirmations.

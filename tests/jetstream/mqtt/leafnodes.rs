@@ -230,3 +230,19 @@ fn a_topic_too_long_for_the_link_does_not_break_it() {
     support::wait_until("the message behind it", next);
     edge.wait_for_monitor("/leafz", |leafz| leafz["leafnodes"] == 1);
 }
+
+/// The streams of both servers store such a message, and both confirm it.
+#[test]
+fn a_publish_gets_one_acknowledgement_when_both_servers_have_streams() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "", "jetstream { domain: edge, store_dir: store }");
+    let mut there = Device::connect(&hub.0, &Hello::clean("there"));
+    there.subscribe(&[("a", 1)]);
+    edge.wait_for_monitor("/leafz?subs=1", |leafz| leafz.to_string().contains("$MQTT.msgs.>"));
+    let mut device = Device::connect(&edge, &Hello::clean("device"));
+    for _ in 0..20 {
+        device.publish("a", 1, false, "x");
+        assert_eq!(there.receive().brief(), ("a", "x", 1));
+    }
+    device.expect_nothing();
+}

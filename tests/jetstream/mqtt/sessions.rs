@@ -149,3 +149,17 @@ fn a_thousand_devices_connect_at_once() {
         assert_eq!(devices[n].receive().payload, "x");
     }
 }
+
+#[test]
+fn wills_are_stored_when_the_server_stops() {
+    let store = tempfile::tempdir().expect("a directory");
+    let config =
+        config("", "").replace("store_dir: store", &format!("store_dir: {:?}", store.path()));
+    let mut server = Server::start(&config);
+    let hello = |n| Hello::clean(&format!("d{n}")).will(&format!("state/{n}"), "offline", 1, true);
+    let _devices: Vec<_> = (0..15).map(|n| Device::connect(&server, &hello(n))).collect();
+    server.signal("TERM");
+    server.wait_for_exit();
+    let server = Server::start(&config);
+    assert_eq!(Device::connect(&server, &Hello::clean("reader")).retained("state/#").len(), 15);
+}

@@ -38,6 +38,7 @@ const REGRESSIONS: &[&str] = &[
     "origin/response/config/deliver_subject=command;",
     "leaf-connect/cluster=command;",
     "mqtt-record/filter=command;",
+    "mqtt-record/consumer/max_ack_pending=2^63-1;",
     "stream/subjects/0=70000-bytes;",
     "mqtt/filter=65535-bytes;",
     "mqtt/topic=system;",

@@ -515,7 +515,9 @@ impl Flow {
         let consumers = record.cons.values().chain(&record.pubrel);
         let configured = i64::from(settings.max_ack_pending);
         let counted = |c: &ConsumerConfig| {
-            if max_ack_pending < settings.max_ack_pending { configured } else { c.max_ack_pending }
+            // The account's clients can write any number into a record.
+            let stored = c.max_ack_pending.clamp(0, MAX_ACK_PENDING_TOTAL);
+            if max_ack_pending < settings.max_ack_pending { configured } else { stored }
         };
         let mut total: i64 =
             consumers.chain(&shared_consumers(&record, settings)).map(counted).sum();
