@@ -116,3 +116,13 @@ fn streams_stop_and_start_with_their_account() {
     assert_eq!(client.publish("S", "two"), 2);
     assert_eq!(client.fetch("S", "c").text(), "one");
 }
+
+#[test]
+fn the_limits_of_all_accounts_may_exceed_what_one_server_has() {
+    let limited = "jetstream: { max_file: 600MB }";
+    let accounts =
+        ACCOUNTS.replace("A { jetstream: enabled", &format!("B {{ {limited} }}\nA {{ {limited}"));
+    let jetstream = "max_file_store: 1GB".to_owned();
+    let cluster = Cluster::start_with(Layout { accounts, jetstream, ..Layout::of(3) });
+    cluster.client(0).create_stream(json!({ "name": "S", "max_bytes": 500 << 20 }));
+}

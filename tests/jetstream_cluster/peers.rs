@@ -266,11 +266,12 @@ fn a_stream_without_a_quorum_goes_on_when_its_dead_peers_are_removed() {
 }
 
 #[test]
-fn without_a_spare_server_a_peer_can_be_removed_but_not_evacuated() {
+fn without_a_spare_server_a_stream_keeps_its_peer_unless_that_server_is_evacuated() {
     let mut cluster = Cluster::start(3);
     let mut client = filled(&cluster, config(3));
     assert_eq!(error_code(&client.api("STREAM.PEER.EVACUATE.S", json!({ "peer": "S2" }))), 10075);
-    client.api_ok("STREAM.PEER.REMOVE.S", json!({ "peer": "S2" }));
+    assert_eq!(error_code(&client.api("STREAM.PEER.REMOVE.S", json!({ "peer": "S2" }))), 10075);
+    cluster.system(0).api_ok("SERVER.EVACUATE", json!({ "peer": "S2" }));
     cluster.settled_on("S", |peers| peers == [0, 1]);
     // A new meta leader does not hand the stream back, and a new server fills the gap.
     cluster.system(0).api_ok("META.LEADER.STEPDOWN", Value::Null);

@@ -140,7 +140,7 @@ impl<T: Config> Proposed<T> {
     }
 
     /// Never fails: a configuration that cannot be read takes its asset offline, not the meta group.
-    fn decode(json: &[u8]) -> Proposed<T> {
+    pub(super) fn decode(json: &[u8]) -> Proposed<T> {
         // A Go leader that cannot encode a configuration proposes the assignment without it.
         if json == NULL {
             let unsupported =

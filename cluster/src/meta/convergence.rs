@@ -24,7 +24,9 @@ pub struct Reconcile {
     pub scale_down_peers: Option<Vec<PeerId>>,
     /// The servers that should run the asset now.
     pub meta_peers: Option<Vec<PeerId>>,
-    /// Whether these are the members of the group.
+    /// The members that are online. Only a Go meta leader reads them: it waits for a majority.
+    pub members: Option<Vec<PeerId>>,
+    /// Whether `meta_peers` are the members of the group.
     pub matches: bool,
 }
 
@@ -60,7 +62,7 @@ impl Reconcile {
     /// From the payload on `$SYS.JSC.STREAM.ASSIGNMENT.RECONCILE` or `…CONSUMER…`.
     ///
     /// # Errors
-    /// The JSON is malformed, or has unknown fields, which the sender may rely on.
+    /// The JSON is malformed. Unknown fields are ignored.
     pub fn decode(json: &[u8]) -> Result<(Asset, Reconcile), Malformed> {
         let mut fields = Fields::of(json)?;
         let asset = Asset {
@@ -73,11 +75,9 @@ impl Reconcile {
             term: fields.take("term")?,
             scale_down_peers: peers_of(&mut fields, "scale_down_peers")?,
             meta_peers: peers_of(&mut fields, "meta_peers")?,
+            members: peers_of(&mut fields, "members")?,
             matches: fields.take("match")?,
         };
-        if !fields.is_empty() {
-            return Err(Malformed("unknown field".to_owned()));
-        }
         Ok((asset, request))
     }
 
@@ -95,6 +95,9 @@ impl Reconcile {
         }
         if let Some(peers) = &self.meta_peers {
             object.field("meta_peers", &texts(peers));
+        }
+        if let Some(peers) = &self.members {
+            object.field("members", &texts(peers));
         }
         object.unless_default("match", &self.matches).end()
     }
@@ -291,6 +294,12 @@ impl View<'_> {
     fn ask(&self, desired: &Desired) -> Reconcile {
         Reconcile { id: desired.id.clone(), term: self.term, ..Reconcile::default() }
     }
+
+    /// Asks that the asset be assigned to `peers`.
+    fn ask_for(&self, peers: Vec<PeerId>, desired: &Desired) -> Reconcile {
+        let members = self.members.iter().filter(|it| it.online).map(|it| it.peer).collect();
+        Reconcile { meta_peers: Some(peers), members: Some(members), ..self.ask(desired) }
+    }
 }
 
 /// The next step for a group's leader. The steps are checked in order, because each depends on the previous ones.
@@ -337,7 +346,7 @@ pub fn next(view: &View<'_>) -> Step {
             return Step::Wait("blocked", "waiting for stream to migrate first".to_owned());
         }
         let peers = view.group.peers.iter().copied().chain(missing).collect();
-        return Step::Ask(Reconcile { meta_peers: Some(peers), ..view.ask(desired) });
+        return Step::Ask(view.ask_for(peers, desired));
     }
     let members = view.member_peers();
     let matches = is_same_set(&members, &view.group.peers);
@@ -346,7 +355,7 @@ pub fn next(view: &View<'_>) -> Step {
     if matches && !unwanted.is_empty() {
         return leave_behind(view, desired, &unwanted);
     }
-    Step::Ask(Reconcile { meta_peers: Some(members), matches, ..view.ask(desired) })
+    Step::Ask(Reconcile { matches, ..view.ask_for(members, desired) })
 }
 
 /// The next step where a server of version 2.14 takes part, which knows no desired state. The
@@ -504,6 +513,8 @@ mod tests {
                 Step::Ask(request) => {
                     let (_, again) = Reconcile::decode(&request.encode(&Asset::default())).unwrap();
                     assert_eq!(again, request);
+                    // Go 2.15.3 does not take peers without the members.
+                    assert_eq!(request.members.is_some(), request.meta_peers.is_some());
                     let mut new_id = || {
                         ids += 1;
                         format!("i{ids}")
@@ -590,6 +601,7 @@ mod tests {
     #[test]
     fn fields_that_are_not_known_are_refused() {
         assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":1}"#).is_ok());
-        assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":1,"x":1}"#).is_err());
+        assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":1,"x":1}"#).is_ok());
+        assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":"1"}"#).is_err());
     }
 }

@@ -48,11 +48,6 @@ impl<'a> Fields<'a> {
         serde_json::from_slice(value).map_err(|error| Malformed(format!("{name}: {error}")))
     }
 
-    /// Whether all fields were taken.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// A point in time; the zero one if it is not there.
     pub fn time(&mut self, name: &str) -> Result<DateTime, Malformed> {
         Ok(self.take::<Option<DateTime>>(name)?.unwrap_or(DateTime::ZERO))

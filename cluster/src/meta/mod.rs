@@ -7,6 +7,7 @@
 
 pub mod assignment;
 pub mod assignments;
+pub mod consumer_request;
 pub mod convergence;
 pub mod group;
 pub(crate) mod json;

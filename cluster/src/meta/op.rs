@@ -29,6 +29,14 @@ const REMOVE_CONSUMER: u8 = 3;
 const ASSIGN_CONSUMER_COMPRESSED: u8 = 9;
 const UPDATE_STREAM: u8 = 11;
 
+/// The content of an S2 stream, cut off at [`MAX_UNPACKED`].
+pub(super) fn decompress(stream: &[u8]) -> Result<Vec<u8>, Malformed> {
+    let mut content = Vec::new();
+    let read = minlz::Reader::new(stream).take(MAX_UNPACKED).read_to_end(&mut content);
+    read.map_err(|error| Malformed(error.to_string()))?;
+    Ok(content)
+}
+
 impl Op {
     /// Decodes a log entry.
     ///
@@ -45,10 +53,7 @@ impl Op {
             ASSIGN_CONSUMER => Op::AssignConsumer(ConsumerAssignment::decode(body)?),
             REMOVE_CONSUMER => Op::RemoveConsumer(ConsumerAssignment::decode(body)?),
             ASSIGN_CONSUMER_COMPRESSED => {
-                let mut json = Vec::new();
-                let unpacked = minlz::Reader::new(body).take(MAX_UNPACKED).read_to_end(&mut json);
-                unpacked.map_err(|error| Malformed(error.to_string()))?;
-                Op::AssignConsumer(ConsumerAssignment::decode(&json)?)
+                Op::AssignConsumer(ConsumerAssignment::decode(&decompress(body)?)?)
             }
             code => return Err(Malformed(format!("unknown meta entry op type: {code}"))),
         })

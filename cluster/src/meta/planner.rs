@@ -403,6 +403,25 @@ impl Planner<'_> {
         Ok(next)
     }
 
+    /// The group of a consumer in which another peer of its stream replaces `leaving`.
+    ///
+    /// # Errors
+    /// When its stream has no other peer.
+    pub fn replace_consumer_peer(
+        &mut self,
+        stream: &StreamAssignment,
+        old: &ConsumerAssignment,
+        leaving: PeerId,
+        departure: Departure,
+    ) -> Result<Group, ApiError> {
+        let replicas = consumer_replicas(&old.consumer.config, &stream.stream.config);
+        let mut group = self.resize_consumer(stream, &old.group, replicas, Some(leaving))?;
+        if departure == Departure::Remove {
+            self.drop_peers('C', &mut group, &[leaving]);
+        }
+        Ok(group)
+    }
+
     /// The operation that brings a consumer onto the target peers of its stream, if it needs one.
     pub fn remap_consumer(
         &mut self,

@@ -25,6 +25,8 @@ pub use super::monitor::reports::{DegradedStream, GroupReport, MetaReport, PeerR
 use super::api::router::WaitingRequest;
 use super::assets::Assets;
 use super::{ClusterContext, ClusterState, Settings};
+use crate::meta::Malformed;
+use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::{Asset, Reconcile};
 use crate::raft::Time;
 use crate::raft::types::PeerId;
@@ -159,12 +161,35 @@ impl ClusterState {
             self.confirmation_message(subject, message, cx);
         } else if !subject.starts_with("$SYS.JSC.") {
             return self.migration_message(subject, message, cx);
-        } else if subject.ends_with(".RESULT") {
-            self.assignment_failed(&message.payload, cx);
-        } else if let Ok((asset, request)) = Reconcile::decode(&message.payload) {
-            self.reconcile(&asset, &request, cx);
+        } else if let Err(error) = self.assignment_message(subject, &message.payload, cx) {
+            let text = format!("JetStream cluster cannot handle a message on {subject}: {error}");
+            cx.out.warn_rate_limited(&text);
         }
         true
+    }
+
+    /// Handles what another server asks of the meta leader, or reports to it.
+    fn assignment_message(
+        &mut self,
+        subject: &str,
+        payload: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), Malformed> {
+        match subject.rsplit_once('.').unwrap_or_default() {
+            (_, "RESULT") => self.assignment_failed(payload, cx),
+            (_, "RECONCILE") => {
+                let (asset, request) = Reconcile::decode(payload)?;
+                self.reconcile(&asset, &request, cx);
+            }
+            ("$SYS.JSC.CONSUMER.ASSIGNMENT", "CREATE") => {
+                self.assign_restored_consumer(ConsumerRequest::decode(payload)?, cx);
+            }
+            ("$SYS.JSC.CONSUMER.ASSIGNMENT", "DELETE") => {
+                self.remove_inactive_consumer(&ConsumerRequest::decode(payload)?, cx);
+            }
+            _ => return Err(Malformed("unknown subject".to_owned())),
+        }
+        Ok(())
     }
 
     /// Follows up on what the groups have applied. Cheap when nothing has happened.

@@ -97,6 +97,8 @@ pub enum ConsumerCall {
     Unpin,
     /// Have another replica lead.
     LeaderStepdown,
+    /// Replace a replica at once.
+    PeerRemove,
     /// Move its replica away from a server.
     PeerEvacuate,
 }
@@ -139,6 +141,7 @@ impl<'a> Call<'a> {
             ["CONSUMER", "LEADER", "STEPDOWN", s, c] => {
                 consumer(s, c, ConsumerCall::LeaderStepdown)
             }
+            ["CONSUMER", "PEER", "REMOVE", s, c] => consumer(s, c, ConsumerCall::PeerRemove),
             ["CONSUMER", "PEER", "EVACUATE", s, c] => consumer(s, c, ConsumerCall::PeerEvacuate),
             _ => None,
         }
@@ -182,6 +185,7 @@ impl<'a> Call<'a> {
                 ConsumerCall::Pause => "consumer_pause_response",
                 ConsumerCall::Unpin => "consumer_unpin_response",
                 ConsumerCall::LeaderStepdown => "consumer_leader_stepdown_response",
+                ConsumerCall::PeerRemove => "consumer_remove_peer_response",
                 ConsumerCall::PeerEvacuate => "consumer_evacuate_peer_response",
             },
         }

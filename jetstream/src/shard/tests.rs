@@ -671,6 +671,7 @@ fn requests_for_a_newer_api_are_refused() {
         ("CONSUMER.PAUSE.S.c", 10185),
         ("CONSUMER.UNPIN.S.c", 10185),
         ("CONSUMER.LEADER.STEPDOWN.S.c", 10010),
+        ("CONSUMER.PEER.REMOVE.S.c", 10010),
         ("CONSUMER.PEER.EVACUATE.S.c", 10010),
     ] {
         let responses = bench.request_in("$G", &format!("$JS.API.{call}"), header, "");

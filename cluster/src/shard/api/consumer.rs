@@ -2,8 +2,10 @@
 
 use super::stream::read_peer;
 use crate::meta::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
+use crate::meta::consumer_request::ConsumerRequest;
+use crate::meta::convergence::Asset;
 use crate::meta::op::Op;
-use crate::meta::planner::consumer_replicas;
+use crate::meta::planner::{Departure, consumer_replicas};
 use crate::shard::api::router::Request;
 use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
@@ -16,7 +18,7 @@ use jetstream::api::subjects::{Call, ConsumerCall};
 use jetstream::config::ConsumerConfig;
 use jetstream::consumer::config::request;
 use jetstream::headers;
-use jetstream::shard::PlannedConsumer;
+use jetstream::shard::{Level, PlannedConsumer};
 use jetstream::stream::sourcing::names;
 use jetstream::util::time::DateTime;
 use std::time::Duration;
@@ -112,6 +114,41 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Assigns a consumer of a backup that a Go server has restored. The request may be repeated.
+    pub(crate) fn assign_restored_consumer(
+        &mut self,
+        request: ConsumerRequest,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let asset = request.asset.clone();
+        let Ok(stream) = self.planned_stream(&asset.account, &asset.stream) else { return };
+        if self.meta.planned().has(&asset) {
+            return;
+        }
+        let assignment = request.into_assignment(|config| {
+            let group = self.plan_without_loads(|planner| planner.consumer_group(&stream, config));
+            group.map_err(|error| error.to_string())
+        });
+        match assignment {
+            Ok(assignment) => self.propose(Op::AssignConsumer(assignment), cx),
+            Err(error) => cx.out.log(Level::Warn, &format!("Could not restore {asset}: {error}")),
+        }
+    }
+
+    /// Removes a consumer that a Go server has found inactive, unless another one has taken its name.
+    pub(crate) fn remove_inactive_consumer(
+        &mut self,
+        request: &ConsumerRequest,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Asset { account, stream, consumer: Some(name) } = &request.asset else { return };
+        if let Ok(found) = self.planned_consumer(account, stream, name)
+            && found.created.to_timestamp() == request.created.to_timestamp()
+        {
+            self.propose(Op::RemoveConsumer(found), cx);
+        }
+    }
+
     pub(crate) fn pause_consumer(
         &mut self,
         stream: &str,
@@ -155,8 +192,8 @@ impl ClusterState {
         Ok(paused)
     }
 
-    /// `CONSUMER.PEER.EVACUATE`: one replica moves to another peer of the stream.
-    pub(crate) fn evacuate_consumer(
+    /// `CONSUMER.PEER.REMOVE` and `CONSUMER.PEER.EVACUATE`: another peer of the stream takes one's place.
+    pub(crate) fn remove_consumer_peer(
         &mut self,
         stream: &str,
         consumer: &str,
@@ -167,10 +204,13 @@ impl ClusterState {
         request.admit(cx)?;
         let parent = self.planned_stream(&request.account, stream)?;
         let old = self.planned_consumer(&request.account, stream, consumer)?;
-        let peer = Some(read_peer(&old.group, request, cx)?);
-        let replicas = consumer_replicas(&old.consumer.config, &parent.stream.config);
+        let peer = read_peer(&old.group, request, cx)?;
+        let departure = match call {
+            Call::Consumer { call: ConsumerCall::PeerRemove, .. } => Departure::Remove,
+            _ => Departure::Evacuate,
+        };
         let group =
-            self.plan_without_loads(|p| p.resize_consumer(&parent, &old.group, replicas, peer));
+            self.plan_without_loads(|p| p.replace_consumer_peer(&parent, &old, peer, departure));
         let group = group.map_err(|_| ErrorKind::PeerRemap)?;
         self.propose_consumer_change(ConsumerAssignment { group, ..old }, cx);
         self.reply_success(call, request, Ok(()), cx);

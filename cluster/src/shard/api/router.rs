@@ -15,6 +15,7 @@ use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::raft::Time;
+use crate::raft::types::Index;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use crate::shard::{ClusterContext, ClusterState};
@@ -54,6 +55,8 @@ pub(crate) struct Request<'a> {
 enum Awaited {
     /// This server has loaded the account.
     Account(String),
+    /// This server has applied the meta log up to this entry.
+    Applied(Index),
     /// This server leads the stream or consumer, and hears from its quorum.
     Lead(Asset),
     /// Other servers have sent the consumers for a backup of the stream.
@@ -206,6 +209,15 @@ fn is_read(call: &Call<'_>) -> bool {
     }
 }
 
+/// Whether a call asks for the info of a stream or consumer. Clients do so while others create it.
+fn is_info(call: &Call<'_>) -> bool {
+    matches!(
+        call,
+        Call::Stream { call: StreamCall::Info, .. }
+            | Call::Consumer { call: ConsumerCall::Info, .. }
+    )
+}
+
 /// The consumer that a request asks to reset, if it is such a request.
 fn consumer_to_reset(request: &Request<'_>) -> Option<Asset> {
     let (stream, consumer) =
@@ -313,7 +325,18 @@ impl ClusterState {
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) {
-        if let Err(error) = request.admit(cx).and_then(|()| self.check_available(asset)) {
+        self.refuse_as_meta_leader(call, request, self.check_available(asset), cx);
+    }
+
+    /// Sends the error of a verdict on an asset, or an earlier one of the request itself.
+    fn refuse_as_meta_leader(
+        &self,
+        call: &Call<'_>,
+        request: &Request<'_>,
+        verdict: Result<(), ApiError>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if let Err(error) = request.admit(cx).and(verdict) {
             // A successor may have created the asset, or reach its servers.
             let is_isolated = self.groups.is_isolated_leader(self.meta.id, cx.time);
             let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
@@ -380,6 +403,11 @@ impl ClusterState {
             Some(call) => asset_of(call, account),
         };
         if let Some(asset) = asset {
+            if let Some(call) =
+                call.filter(|it| is_info(it) && !self.meta.assignments().has(&asset))
+            {
+                return self.serve_unassigned_info(&asset, &call, request, may_wait, cx);
+            }
             // Decide this now: by the time the stream's shard has looked, a later request may have created the asset.
             let is_known = |assignments: &Assignments| assignments.has(&asset);
             let is_unknown = self.meta.leads.is_some()
@@ -399,6 +427,36 @@ impl ClusterState {
         }
     }
 
+    /// A request for the info of an asset whose assignment this server has not applied.
+    ///
+    /// Until the assignment is committed, the meta leader replies that there is no such asset. After
+    /// that it leaves the reply to the peers, so those wait for the entries that they have.
+    fn serve_unassigned_info(
+        &mut self,
+        asset: &Asset,
+        call: &Call<'_>,
+        request: Request<'_>,
+        may_wait: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let leads = self.meta.leads.is_some();
+        if let Some(raft) = self.groups.raft(self.meta.id).filter(|_| may_wait) {
+            let (committed, applied) = raft.progress();
+            let awaited = if leads { committed } else { raft.last().index };
+            if applied < awaited && self.meta.leader.is_some() {
+                return self.wait(request, Awaited::Applied(awaited), cx);
+            }
+        }
+        if !leads {
+            return self.forward(self.shard.holder_of(&asset.account, &asset.stream), &request, cx);
+        }
+        let missing = match self.meta.assignments().stream(&asset.account, &asset.stream) {
+            Some(_) => ErrorKind::ConsumerNotFound,
+            None => ErrorKind::StreamNotFound,
+        };
+        self.refuse_as_meta_leader(call, &request, Err(missing.into()), cx);
+    }
+
     fn serve_on_stream_shard(
         &mut self,
         request: Request<'_>,
@@ -414,8 +472,7 @@ impl ClusterState {
             return;
         };
         let Some(asset) = asset_of(&call, &request.account) else { return };
-        let is_info = matches!(call, Call::Stream { call: StreamCall::Info, .. });
-        if is_info && may_wait && self.awaits_first_leader(&asset, cx) {
+        if is_info(&call) && may_wait && self.awaits_first_leader(&asset, cx) {
             // A restore is confirmed before the first election, and tools ask for the info at once.
             return self.wait(request, Awaited::Lead(asset), cx);
         }
@@ -435,6 +492,9 @@ impl ClusterState {
         for request in std::mem::take(&mut self.control.requests) {
             let is_there = match &request.awaited {
                 Awaited::Account(account) => cx.engine.is_enabled(account),
+                Awaited::Applied(index) => {
+                    self.groups.raft(self.meta.id).is_none_or(|raft| raft.progress().1 >= *index)
+                }
                 Awaited::Lead(asset) => self.serves_reads(asset, cx),
                 Awaited::Consumers(_, remote) => remote.is_due(cx.time),
             };
@@ -533,8 +593,8 @@ impl ClusterState {
             Call::Consumer { stream, consumer, call: what } => match what {
                 ConsumerCall::Delete => self.delete_consumer(stream, consumer, request, cx),
                 ConsumerCall::Pause => return self.pause_consumer(stream, consumer, request, cx),
-                ConsumerCall::PeerEvacuate => {
-                    self.evacuate_consumer(stream, consumer, call, request, cx)
+                ConsumerCall::PeerRemove | ConsumerCall::PeerEvacuate => {
+                    self.remove_consumer_peer(stream, consumer, call, request, cx)
                 }
                 ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown => Ok(()),
             },

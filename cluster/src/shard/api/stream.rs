@@ -175,14 +175,10 @@ impl ClusterState {
             _ => Departure::Evacuate,
         };
         let group = self.plan(|planner, _| planner.replace_peers(&old, &[peer], departure, &[]));
-        let mut group = group.ok_or(ErrorKind::PeerRemap)?;
+        let group = group.ok_or(ErrorKind::PeerRemap)?;
         self.check_single_move(&group, old.replicas(), cx)?;
         if group.target(old.replicas()).len() < old.replicas() {
-            if departure == Departure::Evacuate {
-                return Err(ErrorKind::PeerRemap.into());
-            }
-            // Otherwise the next meta leader would fill the gap with the same server.
-            group.excluded.push(peer);
+            return Err(ErrorKind::PeerRemap.into());
         }
         self.propose_stream_change(old.with_group(group), cx);
         self.reply_success(call, request, Ok(()), cx);

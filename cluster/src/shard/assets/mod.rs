@@ -157,13 +157,19 @@ impl ClusterState {
         })
     }
 
-    /// Whether this server has a replica of an asset whose first election is under way, or that it has just
-    /// been elected to lead.
+    /// Whether this server is about to create an asset, has a replica of one whose first election is under way,
+    /// or has just been elected to lead it.
     pub(crate) fn awaits_first_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+        if local_id(asset, cx.engine).is_none() {
+            let changes = &self.control.changes;
+            return (changes.has_queued() || changes.is_blocked(&asset.account, &asset.stream))
+                && self.assigned_group(asset).is_some_and(|(group, _)| group.has(self.own));
+        }
         let Some(id) = self.group_of(asset, cx.engine) else { return false };
         let is_elected = self.groups.raft(id).is_some_and(|raft| raft.leader() == Some(self.own));
         let group = self.control.assets.get(id);
-        group.is_some_and(|group| (is_elected || !group.has_had_leader) && group.leads.is_none())
+        group.is_some_and(|group| is_elected || !group.has_had_leader)
+            && !self.leads_asset(asset, cx.engine)
             && !self.is_leaderless_member(asset, cx)
     }
 

@@ -862,6 +862,12 @@ impl Groups {
     fn carry_out(&mut self, id: u64, effects: Effects, now: Time, out: &mut dyn Host) {
         let Effects { writes, reads, messages, events } = effects;
         let Some(group) = self.groups.get_mut(&id) else { return };
+        // A request takes its way back through a gateway only if its inbox is subscribed to already.
+        for event in &events {
+            if let Event::Subscribe(Inbox(inbox)) = event {
+                subscribe(&group.account, id, &String::from_utf8_lossy(inbox), out);
+            }
+        }
         let has_work = !writes.is_empty() || !reads.is_empty();
         for write in writes {
             group.unwritten_bytes += group.unapplied.record(&write);
@@ -905,7 +911,7 @@ impl Groups {
         }
         let name = group.name.clone();
         let events = match event {
-            Event::Committed(_) => return,
+            Event::Committed(_) | Event::Subscribe(_) => return,
             Event::Restore(snapshot) => {
                 self.ready.insert(id);
                 if !group.unapplied.restore(snapshot.last.index) {
@@ -930,9 +936,6 @@ impl Groups {
             Event::Leader(leader) => {
                 self.has_new_leader = true;
                 GroupEvent::Leader(leader)
-            }
-            Event::Subscribe(Inbox(inbox)) => {
-                return subscribe(&group.account, id, &String::from_utf8_lossy(&inbox), out);
             }
             Event::Unsubscribe(Inbox(inbox)) => {
                 let subject = String::from_utf8_lossy(&inbox);

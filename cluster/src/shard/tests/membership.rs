@@ -73,7 +73,7 @@ fn the_removal_of_a_server_is_answered_and_audited_when_it_has_a_quorum() {
 fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_joins() {
     for (call, replicas, peers_left, messages_left) in [
         ("STREAM.PEER.REMOVE", 1, 1, 0),
-        ("STREAM.PEER.REMOVE", 3, 2, 5),
+        ("STREAM.PEER.REMOVE", 3, 3, 5),
         ("STREAM.PEER.EVACUATE", 1, 1, 5),
         ("STREAM.PEER.EVACUATE", 3, 3, 5),
         ("SERVER.REMOVE", 1, 1, 0),
@@ -125,6 +125,7 @@ fn scaling_down_drops_the_offline_peer_that_could_not_be_evacuated() {
     cluster.take_down(2);
     let group = cluster.assignment("S").group;
     assert_refused(&dismiss(&mut cluster, "STREAM.PEER.EVACUATE", 2), 10075, "");
+    assert_refused(&dismiss(&mut cluster, "STREAM.PEER.REMOVE", 2), 10075, "");
     assert_eq!(cluster.assignment("S").group, group);
     cluster.update("S", json!({ "num_replicas": 2 }));
     assert_eq!(cluster.settled("S"), [0, 1]);
@@ -309,4 +310,23 @@ fn a_step_down_hands_over_to_a_peer_that_fits_its_placement() {
             assert!(successors.contains(&cluster.leader(asset)), "{placement}");
         }
     }
+}
+
+#[test]
+fn a_removed_peer_of_a_consumer_is_replaced_by_another_peer_of_its_stream() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.add_consumer(durable("two", json!({ "num_replicas": 2 })));
+    cluster.fill(0..2);
+    assert_eq!(cluster.consume("two", 1), ["0"]);
+    let leaving = cluster.follower("S.two");
+    let mut remove = |consumer: &str, peer: &str| {
+        error_code(
+            &cluster.call(&format!("CONSUMER.PEER.REMOVE.S.{consumer}"), json!({ "peer": peer })),
+        )
+    };
+    let codes = [("c", "s0"), ("none", "s0"), ("two", "none"), ("two", &format!("s{leaving}"))];
+    assert_eq!(codes.map(|(consumer, peer)| remove(consumer, peer)), [10075, 10014, 10040, 0]);
+    assert_eq!(cluster.settled("S.two"), Vec::from_iter((0..3).filter(|peer| *peer != leaving)));
+    assert_eq!(cluster.consume("two", 1), ["1"]);
 }

@@ -447,3 +447,40 @@ fn a_peer_beside_an_old_one_is_not_unassigned_while_it_hosts_a_consumer() {
     assert_nothing_is_lost(&mut cluster);
     assert!(!hosts(&cluster).contains(&old));
 }
+
+#[test]
+fn the_meta_leader_assigns_restored_consumers_and_removes_inactive_ones_for_go_servers() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..3);
+    let send = |cluster: &mut TestCluster, verb: &str, payload: &[u8]| {
+        cluster.publish_as_system(0, &format!("$SYS.JSC.CONSUMER.ASSIGNMENT.{verb}"), "", payload);
+        cluster.seconds(2);
+    };
+    let request = |created: &str| {
+        let position = json!({ "consumer_seq": 1, "stream_seq": 1 });
+        let config = json!({
+            "durable_name": "d", "deliver_policy": "all", "ack_policy": "explicit", "replay_policy": "instant",
+            "ack_wait": 30_000_000_000_u64, "max_deliver": -1, "max_waiting": 512, "max_ack_pending": 1000,
+        });
+        let state = json!({ "delivered": position, "ack_floor": position });
+        json!({ "account": "A", "stream": "S", "consumer": "d", "created": created, "config": config, "state": state })
+            .to_string()
+    };
+    let (created, earlier) = (request("2020-01-02T00:00:00Z"), request("2020-01-01T00:00:00Z"));
+    let mut compressed = vec![1];
+    {
+        let mut writer = minlz::Writer::new(&mut compressed);
+        std::io::Write::write_all(&mut writer, created.as_bytes()).expect("memory");
+        std::io::Write::flush(&mut writer).expect("memory");
+    }
+    for next in ["1", "2"] {
+        send(&mut cluster, "CREATE", &compressed);
+        assert_eq!(cluster.consume("d", 1), [next], "a repeated request changes nothing");
+    }
+    send(&mut cluster, "DELETE", earlier.as_bytes());
+    assert_eq!(cluster.hosts("S.d"), [0, 1, 2]);
+    send(&mut cluster, "DELETE", created.as_bytes());
+    assert_eq!(error_code(&cluster.info("S.d")), 10014);
+    send(&mut cluster, "LATER", b"{}");
+    assert!(cluster.log().contains("ASSIGNMENT.LATER: unknown subject"));
+}

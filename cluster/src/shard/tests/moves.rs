@@ -69,7 +69,7 @@ fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_successor() {
 /// Server `n` is in zone `n % 3`.
 #[test]
 fn a_removed_peer_is_replaced_only_within_its_zone() {
-    for (servers, expected) in [(6, 3), (4, 2)] {
+    for (servers, code) in [(6, 0), (4, 10075)] {
         let rules = Rules { unique_tag: "az:".to_owned(), ..Rules::default() };
         let in_zone = |n| Profile { tags: vec![format!("az:{}", n % 3)], ..Profile::default() };
         let cluster = TestCluster::of(
@@ -80,14 +80,11 @@ fn a_removed_peer_is_replaced_only_within_its_zone() {
         let mut cluster = with_messages(cluster, json!({}));
         let removed =
             cluster.peers("S").into_iter().find(|peer| peer % 3 == 1).expect("one in each zone");
-        assert_eq!(cluster.remove_peer(removed), 0);
+        assert_eq!(cluster.remove_peer(removed), code);
         cluster.converge();
         let peers = cluster.peers("S");
         let zones: std::collections::BTreeSet<usize> = peers.iter().map(|peer| peer % 3).collect();
-        assert!(
-            !peers.contains(&removed) && (peers.len(), zones.len()) == (expected, expected),
-            "{peers:?}"
-        );
+        assert_eq!((peers.contains(&removed), peers.len(), zones.len()), (code != 0, 3, 3));
         assert_eq!(cluster.consume("c", 10), numbers(4..10));
     }
 }

@@ -213,3 +213,37 @@ fn a_follower_that_missed_its_leader_during_an_update_does_not_answer_it_later()
     cluster.make_leader("S", follower);
     assert_eq!(cluster.take(inbox).len(), 1);
 }
+
+/// Workers that start together each ask for their consumer, and create it if it is missing.
+#[test]
+fn every_info_request_gets_a_reply_while_its_asset_is_created() {
+    let millis = std::time::Duration::from_millis;
+    for replicas in [1, 3] {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.transit().delay = millis(1);
+        cluster.transit().delays_commands = false;
+        cluster.transit().job_time.extend((0..3).map(|server| (server, millis(5))));
+        let stream = json!({ "name": "T", "num_replicas": replicas });
+        let config = json!({ "durable_name": "d", "num_replicas": replicas });
+        let consumer = json!({ "stream_name": "S", "config": config });
+        for (create, body, info) in [
+            ("STREAM.CREATE.T", stream, "STREAM.INFO.T"),
+            ("CONSUMER.CREATE.S.d", consumer, "CONSUMER.INFO.S.d"),
+        ] {
+            cluster.publish(0, &format!("$JS.API.{create}"), "created", "", &body.to_string());
+            let mut clients = Vec::new();
+            for n in 0..100 {
+                let reply = format!("{info}.{n}");
+                clients.push(cluster.subscribe(n % 3, &reply));
+                cluster.publish(n % 3, &format!("$JS.API.{info}"), &reply, "", "");
+                cluster.run_for(millis(1) / 2);
+            }
+            cluster.seconds(1);
+            let first = |client| cluster.take_json(client).first().map(error_code);
+            let codes: Vec<_> = clients.into_iter().map(first).collect();
+            let is_true = |code: &Option<u64>| matches!(code, Some(0 | 10014 | 10059));
+            assert!(codes.iter().all(is_true), "{info}, {replicas}: {codes:?}");
+            assert_eq!(codes.last(), Some(&Some(0)));
+        }
+    }
+}

@@ -160,13 +160,14 @@ fn requests_are_judged_with_the_proposals_in_flight() {
         ("STREAM.UPDATE.S", cluster.edited("S", json!({ "sealed": true })), 0),
         ("STREAM.UPDATE.S", cluster.edited("S", json!({})), 10052),
         ("STREAM.CREATE.T", json!({ "name": "T" }), 0),
-        ("STREAM.INFO.T", Value::Null, 0),
+        // It exists once it is committed.
+        ("STREAM.INFO.T", Value::Null, 10059),
         (
             "CONSUMER.CREATE.T.c",
             json!({ "stream_name": "T", "config": { "durable_name": "c" } }),
             0,
         ),
-        ("CONSUMER.INFO.T.c", Value::Null, 0),
+        ("CONSUMER.INFO.T.c", Value::Null, 10059),
         ("STREAM.DELETE.GONE", Value::Null, 0),
         ("CONSUMER.CREATE.GONE", json!({ "stream_name": "GONE", "config": {} }), 10059),
     ];

@@ -27,6 +27,8 @@ pub(super) struct Transit<M> {
     pub delay: Duration,
     /// The longest time that a job takes, for each server.
     pub job_time: BTreeMap<usize, Duration>,
+    /// Commands take time too, which lets forwarded requests overtake them. A real shard reads them first.
+    pub delays_commands: bool,
     /// Lost messages in a thousand.
     pub loss: u64,
     /// Pairs of servers without a link, the lower one first.
@@ -42,6 +44,7 @@ impl<M> Default for Transit<M> {
             random: Random::new(0),
             delay: Duration::ZERO,
             job_time: BTreeMap::new(),
+            delays_commands: true,
             loss: 0,
             cuts: BTreeSet::new(),
             pending: BTreeMap::new(),
@@ -86,7 +89,7 @@ impl<M> Transit<M> {
         command: ShardCommand,
         now: Timestamp,
     ) -> Option<ShardCommand> {
-        if self.delay.is_zero() {
+        if self.delay.is_zero() || !self.delays_commands {
             return Some(command);
         }
         let at = now.saturating_add(self.random.duration(self.delay));

@@ -28,10 +28,13 @@ impl Shard {
     /// the account's limits. Reservations change at any time, so shards that decided separately could disagree.
     ///
     /// # Errors
-    /// When the limits exceed what the server has.
+    /// When the limits exceed what a single server has.
     pub fn admit_account(&mut self, facts: &AccountSpec) -> Result<(), ApiError> {
         let Some(limits) = &facts.limits else { return Ok(()) };
-        self.catalog.check_promise(&facts.name, limits)?;
+        // In a cluster, an account's limits count for all servers together.
+        if self.settings.clustered.is_none() {
+            self.catalog.check_promise(&facts.name, limits)?;
+        }
         if !self.accounts.contains_key(&facts.name) {
             self.remove_unpacked(&facts.name);
         }

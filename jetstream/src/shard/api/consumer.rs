@@ -303,7 +303,9 @@ impl Shard {
                 let outcome = self.unpin_request(stream, consumer, request, now, out);
                 respond(call, outcome, EmptyBody {})
             }
-            ConsumerCall::LeaderStepdown | ConsumerCall::PeerEvacuate => {
+            ConsumerCall::LeaderStepdown
+            | ConsumerCall::PeerRemove
+            | ConsumerCall::PeerEvacuate => {
                 respond(call, Err(ErrorKind::ClusterRequired.into()), EmptyBody {})
             }
         })
