@@ -29,6 +29,7 @@ fn main() -> ExitCode {
         }
         Action::Check(start) => finish(&startup::check(*start)),
         Action::CheckMigration(start) => finish(&startup::check_migration(*start)),
+        Action::CheckReload(old, new) => finish(&startup::check_reload(*old, *new)),
         Action::Recover(start) => finish(&startup::recover(*start)),
         Action::Run(start) => {
             if !start.report.is_empty() {

@@ -293,7 +293,7 @@ impl ServerConnections {
     }
 
     /// The `connect_urls` for WebSocket clients; empty unless other servers have some.
-    fn websocket_urls(&self) -> Vec<String> {
+    pub fn websocket_urls(&self) -> Vec<String> {
         let others = match self.cluster() {
             Some(_) if !self.options().cluster.no_advertise => self.websocket_urls_of_others(),
             _ => Vec::new(),

@@ -453,7 +453,7 @@ impl Fanout {
         // For one local client, preparing for links and imports would cost a tenth of the delivery.
         if let ([sub], []) = (matched.plain(), matched.queues())
             && let Destination::Client(client) = &sub.to
-            && !account.far.any()
+            && !account.gateway_replies.any()
         {
             let any = self.serve_client(stager, account, sub, client, origin, message, share);
             return Delivered { any };
@@ -471,7 +471,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> Delivered {
-        if account.far.any()
+        if account.gateway_replies.any()
             && !matches!(origin.kind, Kind::Router | Kind::Gateway)
             && self.send_back(stager, account, origin, message, &mut *share)
         {

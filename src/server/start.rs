@@ -45,7 +45,6 @@ impl Server {
             let _ = self.hooks.events.set(system.clone());
             let _ = self.system.set(system);
         }
-        self.start_staples(&self.all_tls());
         let started = self.start_jetstream().and_then(|()| self.start_clients());
         if started.is_err() {
             self.close_monitoring();
@@ -108,6 +107,8 @@ impl Server {
             (Listener::Gateway, self.open_gateways(&options)?),
             (Listener::Route, self.open_cluster(&options)?),
         ];
+        // Routes, gateways and leafnodes have their TLS only now.
+        self.start_staples(&self.all_tls());
         for (index, mut reactor) in reactors.into_iter().enumerate() {
             reactor.core().keep_descriptors(limits::kept_descriptors().0);
             // The first reactor accepts for all.

@@ -3,7 +3,7 @@
 mod check;
 mod migration;
 
-pub use check::check;
+pub use check::{check, check_reload};
 pub use migration::{check_migration, recover};
 
 use crate::base::config::cli::Exit;

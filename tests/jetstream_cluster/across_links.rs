@@ -4,7 +4,7 @@ use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
 use crate::harness::{ACCOUNTS, Client, Cluster, Layout, Message, Port, error_code, eventually};
 use serde_json::{Value, json};
 use std::time::Duration;
-use support::Server;
+use support::{Server, Wire};
 
 /// One attempt of a request, which may be lost while interest is on its way.
 fn attempt(client: &mut Client, subject: &str, body: &str) -> Result<Message, &'static str> {
@@ -450,4 +450,23 @@ fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
     api_in(&mut client, "hub", "INFO", Value::Null);
     client.create_stream(json!({ "name": "M", "num_replicas": 2, "mirror": origin }));
     assert_eq!(wait_for_messages(&mut client, "M", 1)["state"]["first_seq"], 1_000_000_000);
+}
+
+/// Interest and requests cross on different connections, so a pull can overtake the interest in its inbox.
+#[test]
+fn a_pull_from_another_cluster_is_served_right_after_its_subscription() {
+    let cluster = Cluster::start_with(Layout { sizes: vec![2, 1], ..Layout::of(0) });
+    let (mut near, mut far) = (cluster.client(0), cluster.client(2));
+    near.create_stream(json!({ "name": "S", "subjects": ["s"], "placement": { "cluster": "C0" } }));
+    near.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
+    for _ in 0..300 {
+        near.publish("s", "x");
+    }
+    assert_pulls(&mut far, "$JS.API.CONSUMER.MSG.NEXT.S.c", "first", "s");
+    let mut wire = Wire::open(cluster[2].address());
+    wire.send("CONNECT {\"verbose\":false}\r\n");
+    for n in 0..200 {
+        wire.send(format!("SUB in.{n} {n}\r\nPUB $JS.API.CONSUMER.MSG.NEXT.S.c in.{n} 0\r\n\r\n"));
+        assert_eq!(wire.message().1, b"x");
+    }
 }

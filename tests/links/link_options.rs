@@ -83,3 +83,10 @@ fn pings_and_advertising_of_routes_change_by_a_reload() {
     let lines: Vec<String> = std::iter::from_fn(|| wire.try_line()).collect();
     assert!(lines.iter().any(|line| line == "-ERR 'Stale Connection'"), "{lines:?}");
 }
+
+#[test]
+fn varz_shows_the_websocket_urls_of_the_cluster() {
+    run(r#"let ws websocket { listen: "127.0.0.1:-1", no_tls: true }
+        start A B cluster=C:A {%ws}
+        see A /varz ws_connect_urls.*#2"#);
+}

@@ -12,9 +12,9 @@ const KINDS: [(&str, &str, &str); 3] = [
 
 #[test]
 fn every_link_is_pinged_and_closed_when_it_stops_answering() {
-    for (block, port, hello) in KINDS {
-        let (own, all) = ("{ping_interval: \"40ms\", ping_max: 3}", "");
-        let (own, all) = if port == "route" { (own, all) } else { (all, own) };
+    let pings = "{ping_interval: \"40ms\", ping_max: 3}";
+    let cases = KINDS.into_iter().flat_map(|kind| [(kind, pings, ""), (kind, "", pings)]);
+    for ((block, port, hello), own, all) in cases {
         let mut topology = Topology::default();
         topology.run(&format!("start A {block}{own} {all}"));
         let mut wire = Wire::open(topology.address(&format!("A.{port}")));

@@ -105,9 +105,9 @@ pub use subjects::{AckFormat, ConsumerContext};
 
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
-    /// Whether `subject` has interest in the consumer's account. A server with links to others also returns true
-    /// for a recent request (`age`), whose interest may still be propagating.
-    fn has_interest(&self, subject: &[u8], age: Duration) -> bool;
+    /// Whether `subject` has interest in the consumer's account. The reply subject of a recent request
+    /// from another cluster has, even if the interest itself is still on its way.
+    fn has_interest(&self, subject: &[u8]) -> bool;
 }
 
 /// Reports interest in every subject.
@@ -115,7 +115,7 @@ pub trait ReplyInterest {
 pub struct AlwaysInterested;
 
 impl ReplyInterest for AlwaysInterested {
-    fn has_interest(&self, _: &[u8], _: Duration) -> bool {
+    fn has_interest(&self, _: &[u8]) -> bool {
         true
     }
 }

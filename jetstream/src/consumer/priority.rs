@@ -114,8 +114,7 @@ impl Consumer {
             // A client that was about to be pinned is not: it cannot take the message.
             return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
         }
-        let age = now.saturating_since(request.received);
-        if !turn.interest.has_interest(&request.reply, age) {
+        if !turn.interest.has_interest(&request.reply) {
             return Some(Verdict::End(None));
         }
         if pins_it {

@@ -220,8 +220,7 @@ impl Consumer {
                 send(request, "NATS/1.0 404 No Messages\r\n\r\n".to_owned());
                 return false;
             }
-            let age = now.saturating_since(request.received);
-            if !interest.has_interest(&request.reply, age) {
+            if !interest.has_interest(&request.reply) {
                 return false;
             }
             if let Some(due) = request.next_heartbeat

@@ -115,7 +115,7 @@ impl Consumer {
         self.drop_requests(to);
         if self.closed || !self.progress.pending.contains_key(&stream) {
             if self.config().is_push() && !self.closed {
-                let active = turn.interest.has_interest(to, Duration::MAX);
+                let active = turn.interest.has_interest(to);
                 self.set_active(active, turn.now);
             }
             return;
@@ -124,7 +124,7 @@ impl Consumer {
         if self.config().is_push() {
             // It expires like others that are not acknowledged, and is sent to whoever listens
             // by then.
-            let active = turn.interest.has_interest(to, Duration::MAX);
+            let active = turn.interest.has_interest(to);
             self.set_active(false, turn.now);
             self.set_active(active, turn.now);
         } else {

@@ -35,7 +35,7 @@ impl Consumer {
         }
         let deliver_subject = self.config().deliver_subject.as_bytes();
         let is_bound = self.config().deliver_subject != requested.deliver_subject
-            && turn.interest.has_interest(deliver_subject, Duration::MAX);
+            && turn.interest.has_interest(deliver_subject);
         update::check(self.config(), &requested, is_bound)?;
         requested.pause_until = requested.pause_until.map(DateTime::to_utc);
         self.apply_config(turn, requested)

@@ -13,7 +13,6 @@ use crate::stream::{Outbound, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
-use std::time::Duration;
 
 /// The most due streams and consumers that one call handles. Thousands of streams may be due at once, and writing a
 /// stream's index waits for the disk.
@@ -47,7 +46,7 @@ pub(super) struct Listeners<'a> {
 }
 
 impl ReplyInterest for Listeners<'_> {
-    fn has_interest(&self, subject: &[u8], _: Duration) -> bool {
+    fn has_interest(&self, subject: &[u8]) -> bool {
         self.out.has_interest(self.account, subject)
     }
 }

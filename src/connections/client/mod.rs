@@ -843,7 +843,7 @@ impl Client {
         // With no match, only a reply subject or a reply that is routed back over a link needs more work.
         if memo.as_ref().is_some_and(|memo| memo.matches().is_empty())
             && p.reply.is_empty()
-            && !self.account.far.any()
+            && !self.account.gateway_replies.any()
         {
             self.memo = memo;
             return;

@@ -94,7 +94,7 @@ impl Account {
     /// that applications see, and the full one for other servers of this cluster. `from` is the leafnode connection
     /// that the request arrived on, whose hub knows the rest of the route. `to_cluster` finds a gateway by cluster
     /// hash.
-    pub fn take_far_reply<'a>(
+    pub fn take_gateway_reply<'a>(
         &self,
         to_cluster: impl FnOnce(&[u8]) -> Option<Arc<Link>>,
         reply: &'a [u8],
@@ -104,14 +104,16 @@ impl Account {
         let link = to_cluster(way.cluster).or_else(|| from.cloned());
         if let Some(link) = link.filter(|_| reply.len() <= MAX_REPLY_BYTES) {
             let until = Instant::now() + CROSSES_WITHIN;
-            self.far.remember(way.subject, GatewayReply { subject: reply.into(), link, until });
+            self.gateway_replies
+                .remember(way.subject, GatewayReply { subject: reply.into(), link, until });
         }
         (way.subject, Some(reply))
     }
 
     /// Whether this cluster has interest in `reply` that may be too recent for other clusters to know.
     pub fn waits_newly(&self, reply: &[u8]) -> bool {
-        let since = milliseconds().saturating_sub(self.far.subscribed.load(Ordering::Relaxed));
+        let since =
+            milliseconds().saturating_sub(self.gateway_replies.subscribed.load(Ordering::Relaxed));
         if u128::from(since) > CROSSES_WITHIN.as_millis() {
             return false;
         }

@@ -147,7 +147,7 @@ impl Account {
     pub fn subscribe(&self, subscription: &Arc<Subscription>) -> Result<(), SublistError> {
         self.sublist.insert(subscription.clone())?;
         if self.interest.is_followed.load(Ordering::Relaxed) {
-            self.far.record_subscription();
+            self.gateway_replies.record_subscription();
         }
         self.interest.changed([subscription], false);
         Ok(())
@@ -158,7 +158,7 @@ impl Account {
         let refused = self.sublist.insert_batch(subscriptions);
         let is_of_leafnode = |s: &Arc<Subscription>| s.link().is_some_and(|l| l.kind == Kind::Leaf);
         if subscriptions.first().is_some_and(is_of_leafnode) {
-            self.far.record_subscription();
+            self.gateway_replies.record_subscription();
         }
         let added = subscriptions.iter().enumerate();
         let added = added.filter(|(at, _)| refused.binary_search(at).is_err());

@@ -161,7 +161,7 @@ pub struct Account {
     /// Its connection counts on other servers.
     pub remote_connections: RemoteConnections,
     /// The return routes of replies to other clusters.
-    pub far: GatewayReplyMap,
+    pub gateway_replies: GatewayReplyMap,
     /// Its first claims are in force, but JetStream is still opening its streams: logins wait.
     pub is_opening: std::sync::atomic::AtomicBool,
     limits: Mutex<AccountLimits>,
@@ -224,7 +224,7 @@ impl Account {
             interest: interest::Interest::default(),
             leafnodes: AtomicUsize::new(0),
             remote_connections: RemoteConnections::default(),
-            far: GatewayReplyMap::default(),
+            gateway_replies: GatewayReplyMap::default(),
             is_opening: false.into(),
             limits: Mutex::new(limits),
             updated: Mutex::new(SystemTime::now()),

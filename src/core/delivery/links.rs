@@ -254,7 +254,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        let far = account.far.get(message.routed_by());
+        let far = account.gateway_replies.get(message.routed_by());
         // Do not send a reply back over the link that it arrived on.
         let Some(far) = far.filter(|far| far.link.id != origin.id) else { return false };
         if let Some(client) = origin.client

@@ -94,7 +94,7 @@ impl Fanout {
             && let Destination::Client(client) = &only.to
             // A subscription that ends after so many messages needs its exact count.
             && only.max() == 0
-            && !account.far.any()
+            && !account.gateway_replies.any()
             && self.tracer.is_none()
         {
             let any = self

@@ -299,7 +299,7 @@ fn links(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), 
         "AuthTimeout" auth_timeout, "TLSTimeout" tls_timeout, "Advertise" advertise,
         "ConnectRetries" connect_retries, "ConnectBackoff" connect_backoff,
         "RejectUnknown" reject_unknown, "WriteDeadline" write_deadline,
-        "WriteTimeout" write_timeout,
+        "WriteTimeout" write_timeout, "PingInterval" ping_interval, "MaxPingsOut" ping_max,
     );
     let remotes = |o: &Options| {
         let address = |r: &crate::base::config::options::gateway::RemoteGatewayOptions| {
@@ -323,6 +323,13 @@ fn links(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result<(), 
     }
     if was.port != is.port && !is.port.is_random() {
         return Err(leafnode("Port", &was.port, &is.port));
+    }
+    if was.ping_interval != is.ping_interval {
+        let (was, is) = (duration(was.ping_interval), duration(is.ping_interval));
+        return Err(leafnode("PingInterval", &was, &is));
+    }
+    if was.ping_max != is.ping_max {
+        return Err(leafnode("MaxPingsOut", &was.ping_max, &is.ping_max));
     }
     // Remotes can be added and removed. The settings for accepted leafnodes are negotiated at connect time and
     // cannot change.

@@ -17,12 +17,16 @@ use crate::base::ocsp::Ocsp;
 use crate::base::tls::ServerTls;
 use crate::core::account::Accounts;
 use crate::server::StartError;
+use crate::server::reload::compare::{Running, compare};
 use crate::services::monitor::service::MonitorError;
 use crate::services::operator::resolver::Resolver;
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
 use std::path::{Path, absolute};
 use std::sync::Arc;
+
+/// The exit status of `--test_reload` for a change that a reload refuses.
+const NEEDS_RESTART: u8 = 3;
 
 /// Checks whether a server would start with this configuration.
 pub fn check(startup: Startup) -> Exit {
@@ -38,6 +42,32 @@ pub fn check(startup: Startup) -> Exit {
     }
     report.errors.sort_by_key(|error| error.position().map(|place| (place.line, place.column)));
     conclude(&options, &report)
+}
+
+/// `--test_reload`: checks both configurations, then whether a server that runs with `old` would
+/// reload `new`. The status is 1 if either is invalid, and 3 if the change needs a restart.
+#[must_use]
+pub fn check_reload(old: Startup, new: Startup) -> Exit {
+    let [was, is] = [&old, &new].map(|startup| {
+        let mut options = startup.options.clone();
+        options.apply_defaults();
+        // It completes the options, as at a start. `check` reports what it finds.
+        findings(&mut options, &VerifiedClaims);
+        options
+    });
+    let (mut exit, of_new) = (check(old), check(new));
+    if exit.code != 0 {
+        return exit;
+    }
+    if of_new.code != 0 {
+        return of_new;
+    }
+    let port = was.port.to_bind().unwrap_or(0);
+    if let Err(error) = compare(&was, &is, Running { port, jetstream: was.jetstream.enabled }) {
+        return Exit { code: NEEDS_RESTART, ..Exit::failure(&error) };
+    }
+    exit.stderr += &format!("{PROGRAM}: configuration file {} can be reloaded\n", is.config_file);
+    exit
 }
 
 fn conclude(options: &Options, report: &Report) -> Exit {

@@ -225,7 +225,9 @@ impl<'a> Driver<'a> {
 /// takes none of them.
 fn has_interest(account: &Account, subject: &[u8]) -> bool {
     if !jetstream::api::subjects::is_direct(subject) {
-        return account.has_interest(subject);
+        // A request from another cluster can overtake the interest in its reply subject.
+        return account.has_interest(subject)
+            || (account.gateway_replies.any() && account.gateway_replies.get(subject).is_some());
     }
     let mut matches = Matches::new();
     account.sublist().match_into(subject, &mut matches);

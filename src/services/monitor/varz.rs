@@ -85,6 +85,8 @@ document! {
         tls_ocsp_peer_verify: bool = info.tls_required && verifies_ocsp(o.tls.as_ref()),
         #[serde(skip_serializing_if = "Vec::is_empty")]
         connect_urls: Vec<String> = info.connect_urls.clone(),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        ws_connect_urls: Vec<String> = server.websocket_urls(),
         max_connections: i64 = o.max_connections,
         #[serde(skip_serializing_if = "is_default")]
         max_subscriptions: i64 = o.max_subscriptions,

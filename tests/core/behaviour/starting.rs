@@ -123,3 +123,20 @@ fn lines_in_json_have_fields_for_connection_account_user_and_subject() {
         "{line}"
     );
 }
+
+#[test]
+fn a_check_tells_whether_a_reload_can_change_to_another_file() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("new.conf").display().to_string();
+    for (new, flags, status, text) in [
+        ("port: 4000\nmax_payload: 1000", &["-t"][..], 0, "new.conf can be reloaded"),
+        ("port: 4001", &["-t"], 3, "config reload not supported for Port: old=4000, new=4001"),
+        ("port: 4000\nnonsense: 1", &["-t"], 1, "nonsense"),
+        ("port: 4000", &[], 1, "--test_reload can only be used together with -t"),
+    ] {
+        std::fs::write(&path, new).expect("written");
+        let flags = [flags, &["--test_reload", &path]].concat();
+        let (code, output) = Server::launch(Some("port: 4000"), &flags).wait_for_exit();
+        assert!(code == Some(status) && output.contains(text), "{new}: {code:?} {output}");
+    }
+}

@@ -80,6 +80,10 @@ fn cluster_errors() {
             ":1:10: Cluster 'ping_interval' will reset to 30s which is the max for routes",
         ),
         (
+            "gateway { ping_interval: '16s' }",
+            ":1:10: Gateway 'ping_interval' will reset to 15s which is the max for gateways",
+        ),
+        (
             "cluster { compression: 1 }",
             ":1:10: field \"compression\" should be a boolean or a structure, got int64",
         ),

@@ -422,3 +422,16 @@ fn both_sides_certificates_are_asked_about() {
     assert!(with(&realm.client("revoked", Known::Revoked)).is_err());
     assert_eq!(realm.responder.requested(), ["POST", "GET", "GET"]);
 }
+
+#[test]
+fn the_status_of_a_route_or_gateway_port_is_renewed_too() {
+    for block in ["cluster", "gateway"] {
+        let stapled = Stapled::new(true);
+        stapled.realm.responder.holds(-60, Some(3));
+        let tls = stapled.config("").replace("debug: true", "");
+        let link = format!("{block} {{ name: C, listen: \"127.0.0.1:-1\"{tls} }}");
+        let server = Server::start(&link);
+        stapled.realm.responder.responses(Manner::Http(500));
+        server.wait_for_log("Bad OCSP status update for certificate");
+    }
+}

@@ -35,7 +35,7 @@ pub(super) const NAME: &str = "C";
 pub(super) struct Deaf(RefCell<BTreeSet<Vec<u8>>>);
 
 impl ReplyInterest for Deaf {
-    fn has_interest(&self, subject: &[u8], _: Duration) -> bool {
+    fn has_interest(&self, subject: &[u8]) -> bool {
         !self.0.borrow().contains(subject)
     }
 }

@@ -25,6 +25,7 @@ Server Options:
     -c, --config <file>              Configuration file
     -t                               Test configuration and exit
         --migrate                    The same, and list what to know before replacing a Go server, or going back
+        --test_reload <file>         With -t, also test whether a reload can change to this file (status 3 if not)
         --recover                    After a power loss, prepare the store directory for a Go server and exit
     -sl,--signal <signal>[=<pid>]    Send signal to nats-server process (ldm, stop, quit, term, reopen, reload)
                                      <pid> can be either a PID (e.g. 1) or the path to a PID file (e.g. /var/run/nats-server.pid)

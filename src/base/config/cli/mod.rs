@@ -39,6 +39,8 @@ pub enum Action {
     Check(Box<Startup>),
     /// Check that, and list what to know before it replaces a Go server or is replaced by one.
     CheckMigration(Box<Startup>),
+    /// Check that, and whether a reload can change the first configuration to the second.
+    CheckReload(Box<Startup>, Box<Startup>),
     /// Recover the store directory without serving.
     Recover(Box<Startup>),
 }
@@ -114,6 +116,7 @@ pub fn load_again(
         | Action::Signal(_)
         | Action::Check(_)
         | Action::CheckMigration(_)
+        | Action::CheckReload(..)
         | Action::Recover(_) => Err("no server is to be started".to_owned()),
     }
 }
@@ -140,22 +143,46 @@ fn try_evaluate(
     if !flags.signal.is_empty() {
         return signal(&flags.signal).map(Action::Signal);
     }
-    let mut report = Report::default();
-    let check = flags.options.check_config;
-    if !flags.config.is_empty() {
-        let path = flags.config.clone();
-        let loaded = flags.options.load_file(environment, claims, &path);
-        report = loaded.map_err(|error| error.to_string())?;
-        parsed.apply(&mut flags);
-    } else if check {
+    let (check, migrate, recover) = (flags.options.check_config, flags.migrate, flags.recover);
+    if check && flags.config.is_empty() {
         let text = "must specify [-c, --config] option to check configuration file syntax";
         return Err(text.to_owned());
     }
-    apply_groups(&mut flags, &parsed, environment)?;
-    let (options, migrate, recover) = (flags.options, flags.migrate, flags.recover);
     if recover && (migrate || check) {
         return Err("--recover changes the store directory: use it without -t and --migrate".into());
     }
+    let read = |path: &str| load(flags.clone(), &parsed, path, environment, claims).map(Box::new);
+    let startup = read(&flags.config)?;
+    if !flags.test_reload.is_empty() {
+        if !check || migrate {
+            return Err("--test_reload can only be used together with -t".to_owned());
+        }
+        return Ok(Action::CheckReload(startup, read(&flags.test_reload)?));
+    }
+    Ok(match (migrate, check) {
+        (true, _) => Action::CheckMigration(startup),
+        (false, true) => Action::Check(startup),
+        (false, false) if recover => Action::Recover(startup),
+        (false, false) => Action::Run(startup),
+    })
+}
+
+/// The options of the file at `path`, if that is not empty, under those of the flags.
+fn load(
+    mut flags: Flags,
+    parsed: &Parsed,
+    path: &str,
+    environment: &dyn Environment,
+    claims: &dyn ClaimsDecoder,
+) -> Result<Startup, String> {
+    let mut report = Report::default();
+    if !path.is_empty() {
+        let loaded = flags.options.load_file(environment, claims, path);
+        report = loaded.map_err(|error| error.to_string())?;
+        parsed.apply(&mut flags);
+    }
+    apply_groups(&mut flags, parsed, environment)?;
+    let options = flags.options;
     if !options.routes_text.is_empty()
         && options.cluster.listen_text.is_empty()
         && options.cluster.host.is_empty()
@@ -164,13 +191,7 @@ fn try_evaluate(
         let text = "solicited routes require cluster capabilities, e.g. --cluster";
         return Err(text.to_owned());
     }
-    let startup = Box::new(Startup { options, report });
-    Ok(match (migrate, check) {
-        (true, _) => Action::CheckMigration(startup),
-        (false, true) => Action::Check(startup),
-        (false, false) if recover => Action::Recover(startup),
-        (false, false) => Action::Run(startup),
-    })
+    Ok(Startup { options, report })
 }
 
 /// Requests for nothing but a text.

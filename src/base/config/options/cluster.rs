@@ -72,6 +72,24 @@ pub struct RoutePermissions {
 }
 
 impl Loader<'_> {
+    /// The `ping_interval` of a `block`, with a warning if its `links` ping more often anyway.
+    pub(super) fn ping_interval(
+        &mut self,
+        value: &Value,
+        block: &str,
+        links: &str,
+        max: Duration,
+    ) -> Result<Duration, Diagnostic> {
+        let interval = self.duration("ping_interval", value)?;
+        if interval > max {
+            let max = duration(max);
+            let text =
+                format!("{block} 'ping_interval' will reset to {max} which is the max for {links}");
+            self.warning(value, text);
+        }
+        Ok(interval)
+    }
+
     pub(super) fn cluster(&mut self, options: &mut Options, block: &Value) {
         let result = self.cluster_block(options, block);
         self.ok(result);
@@ -150,18 +168,8 @@ impl Loader<'_> {
                     self.ok(result);
                 }
                 "ping_interval" => {
-                    cluster.ping_interval = self.duration("ping_interval", value)?;
-                    let limit = defaults::ROUTE_MAX_PING_INTERVAL;
-                    if cluster.ping_interval > limit {
-                        let limit = duration(limit);
-                        self.warning(
-                            value,
-                            format!(
-                                "Cluster 'ping_interval' will reset to {limit} which is the max \
-                                 for routes"
-                            ),
-                        );
-                    }
+                    let max = defaults::ROUTE_MAX_PING_INTERVAL;
+                    cluster.ping_interval = self.ping_interval(value, "Cluster", "routes", max)?;
                 }
                 "ping_max" => cluster.ping_max = integer(value)?,
                 "write_deadline" => {

@@ -30,6 +30,8 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(120);
 pub const PING_MAX: i64 = 2;
 /// Largest ping interval of routes.
 pub const ROUTE_MAX_PING_INTERVAL: Duration = Duration::from_secs(30);
+/// The same for gateways.
+pub const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
 /// TLS handshake.
 pub const TLS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Authentication without TLS; with TLS it is a second more than the handshake may take.
@@ -83,6 +85,13 @@ fn default_auth_timeout(tls: bool, tls_timeout: Duration) -> Duration {
 }
 
 impl Options {
+    /// The interval of a link's pings and how many may be unanswered: its block's, else the server's.
+    #[must_use]
+    pub fn link_pings(&self, interval: Duration, max: i64) -> (Duration, i64) {
+        let interval = if interval.is_zero() { self.ping_interval } else { interval };
+        (interval, if max > 0 { max } else { self.ping_max })
+    }
+
     /// Fills everything that is not configured with its default. Ports stay as they are, except
     /// that clients are listened to on 4222.
     pub fn apply_defaults(&mut self) {

@@ -39,6 +39,10 @@ pub struct GatewayOptions {
     pub remotes: Vec<RemoteGatewayOptions>,
     /// `reject_unknown_cluster`.
     pub reject_unknown: bool,
+    /// `ping_interval`; zero takes that of the server.
+    pub ping_interval: Duration,
+    /// `ping_max`; zero takes that of the server.
+    pub ping_max: i64,
     /// `write_deadline`; zero takes that of the server.
     pub write_deadline: Duration,
     /// `write_timeout`.
@@ -115,6 +119,12 @@ impl Loader<'_> {
                 "reject_unknown" | "reject_unknown_cluster" => {
                     gateway.reject_unknown = boolean(value)?;
                 }
+                "ping_interval" => {
+                    let max = super::defaults::GATEWAY_MAX_PING_INTERVAL;
+                    gateway.ping_interval =
+                        self.ping_interval(value, "Gateway", "gateways", max)?;
+                }
+                "ping_max" => gateway.ping_max = integer(value)?,
                 "write_deadline" => {
                     gateway.write_deadline = self.duration("write_deadline", value)?;
                 }

@@ -6,6 +6,7 @@
 
 use super::manager::{DialedGateway, Gateways, ReplyRoute};
 use crate::base::closed::ClosedState;
+use crate::base::config::options::defaults::GATEWAY_MAX_PING_INTERVAL;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
@@ -44,7 +45,6 @@ use smallvec::SmallVec;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The most unknown accounts for which one peer is sent `A-`.
 const MAX_REFUSED: usize = 4096;
@@ -60,9 +60,6 @@ const ANYTHING: Interest<'static> = Interest {
     verb: "RS+",
     arg: b"",
 };
-
-/// Longest time between two pings.
-const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// The state machine of one inbound or outbound gateway connection.
 pub struct Gateway {
@@ -97,7 +94,9 @@ impl Gateway {
         io: &mut Io<'_>,
     ) -> Gateway {
         let options = server.options();
-        let pings = (options.ping_interval.min(PING_INTERVAL_MAX), options.ping_max);
+        let (interval, max) =
+            options.link_pings(options.gateway.ping_interval, options.gateway.ping_max);
+        let pings = (interval.min(GATEWAY_MAX_PING_INTERVAL), max);
         let line = u32::try_from(options.max_control_line).unwrap_or(0);
         let rules = Rules {
             connect_pending: dialed.is_none(),
@@ -584,7 +583,7 @@ impl Gateway {
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
         let (reply, far_reply) =
-            account.take_far_reply(|hash| server.gateway_to(hash), reply, None);
+            account.take_gateway_reply(|hash| server.gateway_to(hash), reply, None);
         let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
         let mut origin = Origin {
             kind: Kind::Gateway,

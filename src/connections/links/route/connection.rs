@@ -9,6 +9,7 @@
 
 use super::manager::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
 use crate::base::closed::ClosedState;
+use crate::base::config::options::defaults::ROUTE_MAX_PING_INTERVAL;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::connections::links::gateway::manager::ReplyRoute;
@@ -42,10 +43,6 @@ use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
 use smallvec::SmallVec;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Longest time between two pings.
-const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// The state of a registered route.
 struct Established {
@@ -83,10 +80,9 @@ impl Route {
         io: &mut Io<'_>,
     ) -> Route {
         let options = server.options();
-        let own = options.cluster.ping_interval;
-        let interval = if own.is_zero() { options.ping_interval } else { own };
-        let own = options.cluster.ping_max;
-        let pings = (interval.min(PING_INTERVAL_MAX), if own > 0 { own } else { options.ping_max });
+        let (interval, max) =
+            options.link_pings(options.cluster.ping_interval, options.cluster.ping_max);
+        let pings = (interval.min(ROUTE_MAX_PING_INTERVAL), max);
         let line = u32::try_from(options.max_control_line).unwrap_or(0);
         let rules = Rules {
             connect_pending: dialed.is_none(),
@@ -502,7 +498,7 @@ impl Route {
             Some((reply, subject)) => (subject, Some(message.subject), reply),
         };
         let (reply, far_reply) =
-            account.take_far_reply(|hash| self.link_state.server.gateway_to(hash), reply, None);
+            account.take_gateway_reply(|hash| self.link_state.server.gateway_to(hash), reply, None);
         let plain = queues.is_empty() && route.is_none() && far_reply.is_none();
         let tail = if plain { tail_of(input.bytes(), message) } else { None };
         let mut message = Message {

@@ -52,6 +52,10 @@ pub struct LeafNodeOptions {
     pub min_version: String,
     /// `isolate_leafnode_interest`.
     pub isolate_interest: bool,
+    /// `ping_interval`; zero takes that of the server.
+    pub ping_interval: Duration,
+    /// `ping_max`; zero takes that of the server.
+    pub ping_max: i64,
     /// `write_deadline`; zero takes that of the server.
     pub write_deadline: Duration,
     /// `write_timeout`.

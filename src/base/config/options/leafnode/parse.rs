@@ -2,7 +2,7 @@
 
 use super::{LeafNodeOptions, LeafUser};
 use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, boolean, free_text, port, string, table};
+use crate::base::config::load::{Loader, boolean, free_text, integer, port, string, table};
 use crate::base::config::options::compression::CompressionMode;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::options::tls::parse::TlsUse;
@@ -77,6 +77,10 @@ impl Loader<'_> {
                 "isolate_leafnode_interest" | "isolate" => {
                     leafnode.isolate_interest = boolean(value)?;
                 }
+                "ping_interval" => {
+                    leafnode.ping_interval = self.duration("ping_interval", value)?
+                }
+                "ping_max" => leafnode.ping_max = integer(value)?,
                 "write_deadline" => {
                     leafnode.write_deadline = self.duration("write_deadline", value)?;
                 }

@@ -96,7 +96,7 @@ impl Leaf {
         };
         let (reply, far_reply) = match routed_reply(reply) {
             Some(way) if !is_trusted && is_foreign(way.subject) => (way.subject, None),
-            _ => in_use.account.take_far_reply(|hash| server.gateway_to(hash), reply, from),
+            _ => in_use.account.take_gateway_reply(|hash| server.gateway_to(hash), reply, from),
         };
         let mut mapped = Vec::new();
         let change = match &in_use.mappings {

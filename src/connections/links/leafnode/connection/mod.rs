@@ -244,8 +244,9 @@ impl Leaf {
         let is_websocket = upgraded.is_some()
             || dialed.as_ref().is_some_and(|dialed| dialed.remote.websocket().is_some());
         let own = Some(options.websocket.ping_interval).filter(|_| is_websocket);
-        let interval = own.filter(|interval| !interval.is_zero()).unwrap_or(options.ping_interval);
-        let pings = (interval, options.ping_max);
+        let own = own.filter(|interval| !interval.is_zero());
+        let interval = own.unwrap_or(options.leafnode.ping_interval);
+        let pings = options.link_pings(interval, options.leafnode.ping_max);
         let websocket = is_websocket.then_some(match &upgraded {
             Some(Upgraded { deflates: true, .. }) => OverWebsocket::Deflated,
             _ => OverWebsocket::Plain,
