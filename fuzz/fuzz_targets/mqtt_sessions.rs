@@ -9,7 +9,7 @@ use nats_server::connections::mqtt::deliveries::{Deliveries, Offer, Source};
 use nats_server::connections::mqtt::names::IdHash;
 use nats_server::connections::mqtt::record::{ConsumerSettings, StoredOptions};
 use nats_server::connections::mqtt::sessions::{
-    Connect, Effect, Leave, Order, Outcome, Sessions, Settings, Subscribe, Wanted, Work,
+    Command, Connect, Effect, Leave, Outcome, RequestedFilter, Sessions, Settings, Subscribe, Work,
 };
 use parser::mqtt::PacketId;
 use std::collections::{HashSet, VecDeque};
@@ -75,8 +75,8 @@ fn wish(u: &mut Unstructured<'_>) -> Result<Work> {
     if u.ratio(1, 4)? {
         return Ok(Work::Unsubscribe(vec!["a".to_owned(), "a.>".to_owned()]));
     }
-    let filter = |u: &mut Unstructured<'_>| -> Result<Wanted> {
-        Ok(Wanted {
+    let filter = |u: &mut Unstructured<'_>| -> Result<RequestedFilter> {
+        Ok(RequestedFilter {
             filter: (*u.choose(&["a", "a.>", "*", "b.*.c"])?).to_owned(),
             qos: u.int_in_range(0..=2)?,
             options: StoredOptions::default(),
@@ -135,7 +135,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
             if connections.iter().any(|(id, _)| *id == connection) {
                 connections.retain(|(id, _)| *id != connection);
                 let work = leave(u)?;
-                sessions.order(Order { connection, session: session(connection), work }, now);
+                sessions.command(Command { connection, session: session(connection), work }, now);
             }
         }
         sessions.check_invariants();
@@ -146,7 +146,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
             0 | 1 => {
                 let work = connect(u, CLIENTS[step as usize % 2])?;
                 connections.push((step, State::Waits));
-                sessions.order(Order { connection: step, session: session(step), work }, now);
+                sessions.command(Command { connection: step, session: session(step), work }, now);
             }
             2..=4 if !connections.is_empty() => {
                 let at = u.choose_index(connections.len())?;
@@ -163,7 +163,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                     State::TakesRetained => Work::TookRetained,
                     State::Waits => continue,
                 };
-                sessions.order(Order { connection, session: session(connection), work }, now);
+                sessions.command(Command { connection, session: session(connection), work }, now);
             }
             5..=8 => {
                 let Some(id) = requested.pop_front() else { continue };
