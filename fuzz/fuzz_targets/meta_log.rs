@@ -10,7 +10,10 @@ fuzz_target!(|data: &[u8]| {
     let mut state = Assignments::default();
     if let Ok(op) = Op::decode(data) {
         assert_eq!(Op::decode(&op.encode()).as_ref(), Ok(&op));
-        state.apply(op);
+        // A server skips these.
+        if !op.is_nameless() {
+            state.apply(op);
+        }
         let mut again = Assignments::default();
         again.restore(&state.snapshot()).expect("its own snapshot");
         assert_eq!(again.snapshot(), state.snapshot());
