@@ -378,7 +378,7 @@ impl FileStore {
         let absent = self.position_of(seq).is_none();
         // The blocks to be removed may hold tombstones, so copy those to new blocks first. Tombstones below the cut
         // are kept; those above it only until their records are gone.
-        let (mut kept, store_queue) =
+        let (mut kept, above) =
             self.tombstones_behind(position, seq)?.into_iter().partition::<Vec<_>, _>(below(seq));
         if absent {
             // No message has the new last sequence, so only this tombstone preserves it.
@@ -387,9 +387,40 @@ impl FileStore {
         let end = self.blocks.len();
         self.append_block_of_tombstones(kept)?;
         let kept_end = self.blocks.len();
-        self.append_block_of_tombstones(store_queue)?;
+        self.append_block_of_tombstones(above)?;
         self.sync_now()?;
-        let store_queue = self.blocks.split_off(kept_end);
+        let cut = self.cut_blocks(position, (end, kept_end), Mark { seq, timestamp });
+        // Blocks may be gone even if that has failed.
+        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
+        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+        self.select_first();
+        let synced = cut.and_then(|()| self.sync_now());
+        if !self.subjects.is_empty() {
+            self.rebuild_subjects();
+        }
+        synced?;
+        self.expiry.truncate(seq);
+        self.maintenance.emptied = true;
+        self.tidy()?;
+        self.sync_now()?;
+        self.dirty = true;
+        let messages = before.messages - self.totals.messages.min(before.messages);
+        let bytes = before.bytes - self.totals.bytes.min(before.bytes);
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
+        Ok(())
+    }
+
+    /// Ends the block at `position` with `last`, and removes all later ones except those from `end` to `kept_end`.
+    fn cut_blocks(
+        &mut self,
+        position: usize,
+        (end, kept_end): (usize, usize),
+        last: Mark,
+    ) -> StoreResult<()> {
+        let Mark { seq, timestamp } = last;
+        let above = self.blocks.split_off(kept_end);
         let spared = self.blocks.split_off(end);
         let behind = self.blocks.split_off(self.blocks.len().min(position + 1));
         self.unlink_blocks(behind)?;
@@ -401,31 +432,14 @@ impl FileStore {
                 self.maintenance.compress.insert(block.index);
             }
         }
-        self.unlink_blocks(store_queue)?;
+        self.unlink_blocks(above)?;
         for mut block in spared {
-            block.last = Mark { seq, timestamp };
+            block.last = last;
             block.set_empty();
             block.file_first = seq + 1;
             self.blocks.push_back(block);
         }
-        self.totals.last = Mark { seq, timestamp };
-        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
-        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
-        self.select_first();
-        self.sync_now()?;
-        if !self.subjects.is_empty() {
-            self.rebuild_subjects();
-        }
-        self.expiry.truncate(seq);
-        self.maintenance.emptied = true;
-        self.tidy()?;
-        self.sync_now()?;
-        self.dirty = true;
-        let messages = before.messages - self.totals.messages.min(before.messages);
-        let bytes = before.bytes - self.totals.bytes.min(before.bytes);
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
+        self.totals.last = last;
         Ok(())
     }
 

@@ -118,6 +118,12 @@ fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
     }
 }
 
+/// A store's totals once kept counting the blocks that a failed truncation had removed.
+#[test]
+fn a_seed_whose_disk_fails_in_a_truncation_loses_nothing() {
+    run(1138, false, &mut Coverage::default());
+}
+
 /// Runs one seed; returns a hash of all that the servers have logged and the clients have seen.
 fn run(seed: u64, moves: bool, coverage: &mut Coverage) -> u64 {
     let mut random = Random::new(seed);
