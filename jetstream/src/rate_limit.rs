@@ -5,6 +5,10 @@ use crate::config::StreamConfig;
 use serde::Serialize;
 use std::num::NonZeroU64;
 
+/// In a cluster, payloads from this size on need credit from their stream's leader. Clients limit
+/// the number of their unacknowledged messages, which bounds the smaller ones well enough.
+pub const MIN_CREDITED_BYTES: usize = 8 << 10;
+
 /// Metadata key and tag: messages a second.
 pub const MESSAGES_KEY: &str = "rate_limit_msgs";
 /// Metadata key and tag: bytes of headers and payloads a second.

@@ -168,6 +168,8 @@ fn a_meta_group_that_has_lost_its_majority_is_rescued() {
     }
     assert_eq!(client.publish("S", "more"), 2);
     client.create_stream(stream("T", 1));
+    let meta = &cluster[survivor].monitor("/jsz")["meta_cluster"];
+    assert!(meta["quorum_needed"] == 1 && meta["rescue"] != true, "the rescue has ended: {meta}");
 }
 
 #[test]

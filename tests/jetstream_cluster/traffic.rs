@@ -1,4 +1,4 @@
-//! `cluster_traffic`, and replication in the statistics of accounts.
+//! `cluster_traffic`, replication in the statistics of accounts, and flow control.
 
 use crate::harness::{ACCOUNTS, Client, Cluster, Layout, eventually};
 use nats_server::base::jwt::account::JetStreamLimits;
@@ -132,4 +132,28 @@ fn claims_move_the_replication_of_their_account_also_over_a_restart() {
     (0..3).for_each(|n| cluster.launch(n));
     wait_for_traffic(&cluster, &owner, &owner);
     assert_works(&mut connect(&cluster), 3);
+}
+
+/// As `nats object put` does, which keeps 4,000 chunks in flight.
+#[test]
+fn a_publisher_of_large_messages_is_slowed_and_not_refused() {
+    const CHUNKS: u64 = 400;
+    let cluster = Cluster::start(3);
+    let config = json!({ "name": "S", "num_replicas": 3, "max_msgs": 10 });
+    cluster.client(0).create_stream(config);
+    let (leader, chunk) = (cluster.stream_leader("S"), vec![b'x'; 512 << 10]);
+    let server = cluster.other_than(&[leader]);
+    let mut client = cluster.client(server);
+    client.subscribe("acks");
+    cluster.wait_for_interest(leader, "A", "S");
+    cluster.wait_for_interest(server, "A", "acks");
+    for n in 0..CHUNKS {
+        // Each then waits for the commit of the one before, so the stream is slower than the client.
+        let last = n.to_string();
+        client.send("S", "acks", &[("Nats-Expected-Last-Subject-Sequence", &last)], &chunk);
+    }
+    for sequence in 1..=CHUNKS {
+        let ack = client.next_message().json();
+        assert_eq!(ack["seq"], sequence, "{ack}");
+    }
 }

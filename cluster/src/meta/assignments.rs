@@ -142,6 +142,13 @@ impl Assignments {
         self.stream(account, stream)?.consumers.get(name)
     }
 
+    /// Whether a stream scales down, and its leader has not chosen yet which peers stay.
+    pub fn is_choosing_peers(&self, account: &str, stream: &str) -> bool {
+        let desired =
+            self.stream(account, stream).and_then(|it| it.assignment.group.desired.as_ref());
+        desired.is_some_and(|desired| desired.scale_down)
+    }
+
     /// Whether a stream or consumer exists.
     pub fn has(&self, asset: &Asset) -> bool {
         let stream = self.stream(&asset.account, &asset.stream);

@@ -175,7 +175,8 @@ impl Planner<'_> {
         let origin = stream.group.desired.as_ref().and_then(|desired| desired.origin.as_ref());
         let mut peers = self.online_first(&stream.group.peers);
         let is_new = |peer: &PeerId| origin.is_some_and(|origin| !origin.peers.contains(peer));
-        peers.sort_by_key(|peer| (!self.choice.nodes.is_online(*peer), is_new(peer)));
+        let leaves = |peer: &PeerId| !stream.target_peers().contains(peer);
+        peers.sort_by_key(|peer| (!self.choice.nodes.is_online(*peer), is_new(peer), leaves(peer)));
         peers.truncate(replicas);
         let online = peers.iter().filter(|peer| self.choice.nodes.is_online(**peer)).count();
         let is_full = peers.len() > 1 && peers.iter().any(|peer| self.choice.is_full(*peer));

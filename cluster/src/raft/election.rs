@@ -54,8 +54,8 @@ impl Raft {
         self.campaign(now);
     }
 
-    /// Lowers the quorum for five minutes, for a group that has lost most of its members for good. Entries that
-    /// only they had are lost. Returns the quorum before and after.
+    /// Lowers the quorum of a group that has lost most of its members for good, until they are removed or
+    /// for five minutes. Entries that only they had are lost. Returns the quorum before and after.
     pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), RaftError> {
         let before = self.quorum();
         if matches!(self.role, Role::Closed) {

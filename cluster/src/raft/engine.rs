@@ -513,6 +513,8 @@ impl Raft {
             let removed = !members.peers.contains(&self.id)
                 && self.members.at(before).peers.contains(&self.id);
             self.log.write(LogWrite::Peers(members), effects);
+            // The group is repaired. Members that join from now on must raise the quorum again.
+            self.rescue.take_if(|(quorum, _)| self.members.majority() <= *quorum);
             if removed {
                 effects.events.push(Event::Removed);
             }

@@ -227,6 +227,7 @@ impl ClusterState {
             self.sweep_orphans(cx);
             self.tick_usage(cx);
         } else {
+            self.owed_credit.forget_idle(cx.time);
             self.tick_accounts(cx);
             self.retry_failures(cx);
             self.tick_leaderless(cx);

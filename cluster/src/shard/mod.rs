@@ -18,6 +18,7 @@
 //! - [`replica::repair`]: messages that a replica has lost, and the scrub that finds them;
 //! - [`replica::digests`]: the background comparison of replicas;
 //! - [`replica::pull_requests`]: pull requests across a leader change;
+//! - [`replica::publish_credit`]: flow control for publishers of large messages;
 //! - [`replica::checks`]: periodic checks of all replicas;
 //! - [`replica::disk_reserve`]: space for reading and purging when disks are full;
 //! - [`api::router`]: which server answers which request;
@@ -58,6 +59,7 @@ use control::Control;
 use exchange::Shards;
 use groups::Groups;
 use groups::job::Kind;
+use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::shard::{ClientId, Closing, Host, Incoming, Requester, Shard, ShardId, Target};
 use jetstream::util::clock::ClockStep;
 use jetstream::util::random::Random;
@@ -66,6 +68,7 @@ use meta::Meta;
 use replica::checks::Replication;
 use replica::consumers::ConsumerReplica;
 use replica::disk_reserve::{DiskReserve, FULL_SUBJECT, FullServers};
+use replica::publish_credit::{self, Grant, OwedCredit};
 use replica::streams::StreamReplica;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -106,6 +109,7 @@ struct ClusterState {
     /// Only the meta shard has it.
     disk_reserve: Option<DiskReserve>,
     full_servers: FullServers,
+    owed_credit: OwedCredit,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: u64,
     /// Inactive consumers, and when to request their deletion again.
@@ -187,6 +191,7 @@ impl ServerShard {
             replication: Replication::default(),
             disk_reserve: None,
             full_servers: FullServers::default(),
+            owed_credit: OwedCredit::default(),
             next_to_apply: 0,
             unused: BTreeMap::new(),
         };
@@ -284,6 +289,11 @@ impl ServerShard {
         let Some((cluster, mut cx)) = self.split(now, out) else {
             return self.engine.received(target, account, message, requester, now, out);
         };
+        if let (Target::Publish(stream), bytes @ MIN_CREDITED_BYTES..) =
+            (target, message.payload.len())
+        {
+            cluster.owed_credit.received(stream, bytes, cx.time);
+        }
         match target {
             Target::Group(id) => {
                 let Incoming { subject, reply, payload, .. } = &message;
@@ -432,7 +442,10 @@ impl ClusterState {
     fn start(&mut self, cx: &mut ClusterContext<'_>) {
         let mut subjects = self.control.subjects(self.is_meta_shard(), self.own);
         if self.is_meta_shard() {
-            subjects.extend([self.relay.subject(), self.lists.subject()].map(str::to_owned));
+            subjects.extend(
+                [self.relay.subject(), self.lists.subject(), publish_credit::SUBJECT]
+                    .map(str::to_owned),
+            );
         } else {
             subjects.extend(
                 ["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, self.lists.subject()].map(str::to_owned),
@@ -507,12 +520,27 @@ impl ClusterState {
         self.resume_stalled(cx);
         self.run_control(cx);
         self.propose_changes(cx);
+        self.grant_credit(cx);
         self.shards
             .shared
             .groups
             .set(self.shard.index, self.stream_replicas.len() + self.consumers.len());
         if self.is_meta_shard() {
             self.share_meta_state(cx);
+        }
+    }
+
+    /// Lets the publishers of large messages go on, as far as their streams keep up.
+    fn grant_credit(&mut self, cx: &mut ClusterContext<'_>) {
+        let backlog = |id| {
+            let stream = cx.engine.stream(id);
+            stream.map_or(0, |stream| stream.queued_bytes() + cx.out.unread_bytes(stream.account()))
+        };
+        for (id, bytes) in self.owed_credit.take_grants(cx.time, backlog) {
+            let Some(stream) = cx.engine.stream(id) else { continue };
+            let (account, stream) = (stream.account().to_owned(), stream.config().name.clone());
+            let grant = serde_json::json!(Grant { account, stream, bytes }).to_string();
+            cx.out.send_system(publish_credit::SUBJECT, grant.as_bytes());
         }
     }
 
@@ -591,6 +619,12 @@ impl ClusterState {
             || self.control_message(subject, message, cx)
         {
             return;
+        }
+        if subject == publish_credit::SUBJECT
+            && let Ok(Grant { account, stream, bytes }) = serde_json::from_slice(&message.payload)
+            && let Some(found) = self.meta.assignments().stream(&account, &stream)
+        {
+            return cx.out.grant_credit(&account, &found.assignment.stream.config, bytes);
         }
         if subject == FULL_SUBJECT {
             return self.record_full_server(&message.payload, cx);

@@ -157,6 +157,12 @@ impl Consumer {
         self.store.start_stop(now)
     }
 
+    /// Records that the consumer continues on other servers. When it is deleted here, its clients
+    /// are told of a change of leader, after which they pull again.
+    pub fn set_moved(&mut self) {
+        self.has_moved = true;
+    }
+
     /// Deletes the consumer and its state.
     ///
     /// # Errors
@@ -176,8 +182,12 @@ impl Consumer {
         if std::mem::replace(&mut self.closed, true) {
             return false;
         }
-        self.advise(Event::Deleted, now);
-        self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());
+        if self.has_moved {
+            self.end_all_requests(|_| "NATS/1.0 409 Leadership Change\r\n\r\n".to_owned());
+        } else {
+            self.advise(Event::Deleted, now);
+            self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());
+        }
         true
     }
 

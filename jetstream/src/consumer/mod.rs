@@ -213,6 +213,8 @@ pub struct Consumer {
     confirmations: Confirmations,
     effects: VecDeque<ConsumerEffect>,
     closed: bool,
+    /// See [`Consumer::set_moved`].
+    has_moved: bool,
     /// The committed state, if the consumer is replicated.
     agreement: Option<Box<CommittedState>>,
 }
@@ -300,6 +302,7 @@ impl Consumer {
             confirmations: Confirmations::default(),
             effects: VecDeque::new(),
             closed: false,
+            has_moved: false,
             agreement: None,
             store: new.store,
         };

@@ -166,6 +166,15 @@ pub trait Host {
     /// [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores it.
     fn limit_rate(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
+    /// Lets local publishers send a stream so many more bytes of
+    /// [large payloads](crate::rate_limit::MIN_CREDITED_BYTES). A driver without publishers ignores it.
+    fn grant_credit(&mut self, _account: &str, _stream: &StreamConfig, _bytes: u64) {}
+
+    /// The bytes of an account's messages that the driver has not dispatched to this shard yet.
+    fn unread_bytes(&self, _account: &str) -> u64 {
+        0
+    }
+
     /// Adds what a stream has replicated through the system account to the statistics of the stream's account.
     fn count_replicated(&mut self, _account: &str, _messages: usize, _bytes: usize) {}
 

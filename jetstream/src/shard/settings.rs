@@ -87,6 +87,8 @@ pub struct Settings {
     pub tar_backups: bool,
     /// The form of acknowledgement subjects.
     pub ack_format: AckFormat,
+    /// See [`StreamContext::api_reply_v2`](crate::stream::StreamContext::api_reply_v2).
+    pub api_reply_v2: bool,
     /// `js_snapshot_sources`: snapshots of replicated streams include each source's position. Servers before 2.15
     /// refuse such a snapshot.
     pub snapshot_sources: bool,
@@ -121,6 +123,7 @@ impl Settings {
             batches: BatchLimits::default(),
             tar_backups: false,
             ack_format: AckFormat::V1,
+            api_reply_v2: false,
             snapshot_sources: false,
         }
     }

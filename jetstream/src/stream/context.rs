@@ -181,6 +181,9 @@ pub struct StreamContext {
     pub overhead: Arc<Overhead>,
     /// Where atomic batches wait.
     pub staging: Box<dyn StagingArea>,
+    /// The feature flag `js_api_reply_v2`: the reply subjects of mirrors and sources name the origin
+    /// and the consumer, so that permissions can tell them apart.
+    pub api_reply_v2: bool,
     /// Files are encrypted, so each new block needs a key.
     pub is_encrypted: bool,
     /// Seeds jitter and names.
@@ -208,6 +211,7 @@ impl Default for StreamContext {
             resources: Arc::new(Unlimited),
             overhead: Arc::default(),
             staging: Box::new(MemoryStaging),
+            api_reply_v2: false,
             is_encrypted: false,
             seed: 0,
         }

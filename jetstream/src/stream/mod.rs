@@ -415,6 +415,11 @@ impl Stream {
         self.last_sequence
     }
 
+    /// The name of its account.
+    pub fn account(&self) -> &str {
+        &self.context.account
+    }
+
     /// The state, without lists.
     pub fn state(&self) -> StreamState {
         self.store.fast_state()

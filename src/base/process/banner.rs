@@ -22,8 +22,9 @@ pub const READY: &str = "Server is ready";
 const LARGE_PAYLOAD_BYTES: i64 = 8 * 1024 * 1024;
 
 /// Feature flags this version knows, with their defaults.
-pub const KNOWN_FEATURE_FLAGS: [(&str, bool); 4] = [
+pub const KNOWN_FEATURE_FLAGS: [(&str, bool); 5] = [
     ("js_ack_fc_v2", false),
+    ("js_api_reply_v2", false),
     ("js_raft_delete_range", true),
     ("js_snapshot_sources", false),
     // Of this server alone: backups as servers before 2.15 read them.

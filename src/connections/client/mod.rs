@@ -22,6 +22,7 @@ use crate::connections::server::ServerConnections;
 use crate::connections::websocket::close_code;
 use crate::connections::websocket::upgrade::Cookies;
 use crate::core::account::imports::shadows;
+use crate::core::account::publish_window::PublishWindow;
 use crate::core::account::{Account, Mapped, Mappings, StreamImport, TrafficBatch};
 use crate::core::auth::login::Login;
 use crate::core::auth::permission_cache::PermissionCache;
@@ -37,6 +38,7 @@ use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
 use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, Taken};
 use jetstream::api::subjects::is_dead_letter_reply;
+use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use parser::client::{Limits, Op, ParseError, Parser, Pub};
 use parser::compat::quote::quote;
 use parser::encode;
@@ -106,6 +108,8 @@ pub struct Client {
     permissions: Option<Box<PublishCheck>>,
     /// `None` if no rate limit applies.
     throttle: Option<Box<Throttle>>,
+    /// The connection is paused until this window has room.
+    full_window: Option<Arc<PublishWindow>>,
     /// The generation of the account's rate limits that `throttle` was made from.
     rate_generation: u64,
     /// The tick at which the user expires.
@@ -176,6 +180,7 @@ impl Client {
             memo: None,
             permissions: None,
             throttle: None,
+            full_window: None,
             rate_generation: 0,
             expires_at: None,
             mappings: None,
@@ -322,7 +327,7 @@ impl Client {
                             );
                         }
                     }
-                    if !io.within_budget() {
+                    if !io.within_budget() || self.full_window.is_some() {
                         more = true;
                         break;
                     }
@@ -883,6 +888,9 @@ impl Client {
             }
         };
         self.memo = memo.ok();
+        if p.payload.len() >= MIN_CREDITED_BYTES && delivered.any {
+            self.use_credit(io, p.subject, p.body().len());
+        }
         if !delivered.any && !p.reply.is_empty() && self.login.options.no_responders {
             self.no_responders(io, p);
         }

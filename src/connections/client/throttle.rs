@@ -9,7 +9,7 @@ use crate::core::account::Mapped;
 use crate::core::account::rate_limits::{Limiter, RateLimitInfo};
 use crate::core::auth::User;
 use eventloop::Io;
-use jetstream::rate_limit::RateLimit;
+use jetstream::rate_limit::{MIN_CREDITED_BYTES, RateLimit};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -147,18 +147,39 @@ impl Client {
         true
     }
 
+    /// Charges a published payload to the window of its stream, and pauses the connection if that is
+    /// full.
+    #[cold]
+    pub(super) fn use_credit(&mut self, io: &mut Io<'_>, subject: &[u8], bytes: usize) {
+        if bytes >= MIN_CREDITED_BYTES
+            && let Some(window) = self.account.rate_limits.window_of(subject)
+        {
+            window.record(bytes);
+            self.full_window = Some(window);
+            self.awaits_credit(io);
+        }
+    }
+
+    fn awaits_credit(&mut self, io: &mut Io<'_>) -> bool {
+        self.full_window.take_if(|window| !window.is_full(Instant::now()));
+        if self.full_window.is_some() {
+            pause(io, Duration::ZERO);
+        }
+        self.full_window.is_some()
+    }
+
     /// Whether a rate limit has paused the connection since the last call. Its PONGs then wait behind its messages,
     /// so their absence does not make it stale.
     pub(crate) fn take_was_throttled(&mut self) -> bool {
         self.throttle.as_mut().is_some_and(|throttle| {
             std::mem::replace(&mut throttle.was_paused, false) || throttle.waiting.is_some()
-        })
+        }) || self.full_window.is_some()
     }
 
     /// Resumes the connection after a rate limit pause.
     pub(super) fn throttle_timer(&mut self, io: &mut Io<'_>) {
         // After a reload, a login may have paused the connection too; then the login resumes it.
-        if !self.login.waits() {
+        if !self.awaits_credit(io) && !self.login.waits() {
             io.resume();
         }
     }

@@ -6,12 +6,14 @@ pub mod import_export;
 pub(crate) mod imports;
 pub mod interest;
 mod mappings;
+pub mod publish_window;
 pub mod rate_limits;
 mod registry;
 pub mod remote_connections;
 mod reply_index;
 pub mod resolve_imports;
 pub mod responses;
+mod stream_table;
 pub mod trust;
 
 pub use import_export::{Definition, ServiceExport};

@@ -4,9 +4,10 @@
 //! atomic time for messages and one for bytes mark how far ahead the budget is spent. A publisher reserves its
 //! share and learns how long to wait, so waiting publishers are served in order.
 
-use ::sublist::gsl::GenericSublist;
+use super::publish_window::PublishWindow;
+use super::stream_table::StreamTable;
 use jetstream::rate_limit::RateLimit;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::num::NonZeroU64;
@@ -89,7 +90,8 @@ pub struct RateLimits {
     generation: AtomicU64,
     account: Mutex<Option<Arc<Limiter>>>,
     users: Mutex<Users>,
-    streams: RwLock<Option<Box<Streams>>>,
+    streams: StreamTable<Limiter>,
+    windows: StreamTable<PublishWindow>,
 }
 
 /// The limiters of users. One outlives its connections until its budget is full again, so reconnecting gains nothing.
@@ -98,14 +100,6 @@ struct Users {
     limiters: HashMap<(String, RateLimit), Arc<Limiter>>,
     /// Unused limiters are dropped when there are this many.
     prune_at: usize,
-}
-
-/// The limiter of a stream, and its subjects.
-type LimitedStream = (Arc<Limiter>, Arc<[String]>);
-
-struct Streams {
-    by_name: HashMap<Arc<str>, LimitedStream>,
-    by_subject: GenericSublist<Arc<str>>,
 }
 
 impl RateLimits {
@@ -143,45 +137,39 @@ impl RateLimits {
 
     /// Whether any stream has a limit.
     pub fn limits_streams(&self) -> bool {
-        self.streams.read().is_some()
+        !self.streams.is_empty()
     }
 
     /// The limiter of the stream that stores this subject.
     pub fn of_subject(&self, subject: &[u8]) -> Option<Arc<Limiter>> {
-        let streams = self.streams.read();
-        let streams = streams.as_ref()?;
-        let mut found = None;
-        streams.by_subject.match_subject(subject, |name| found = streams.by_name.get(name));
-        found.map(|(limiter, _)| limiter.clone())
+        self.streams.of_subject(subject)
     }
 
-    /// Sets or removes the limit of a stream with these subjects.
+    /// Sets or removes the limit of a stream with these subjects; a removed stream has none.
     pub fn set_stream_limit(&self, name: &str, subjects: &Arc<[String]>, limit: RateLimit) {
-        let mut all = self.streams.write();
-        let known = all.as_ref().and_then(|streams| streams.by_name.get(name)).cloned();
-        let limiter = match &known {
-            Some((limiter, same)) if limiter.limit == limit && same == subjects => return,
-            None if limit.is_unlimited() => return,
-            _ => Limiter::new(limit),
-        };
-        let empty = || Streams { by_name: HashMap::new(), by_subject: GenericSublist::new() };
-        let streams = all.get_or_insert_with(|| Box::new(empty()));
-        let name: Arc<str> = name.into();
-        // The subjects of streams are valid, so neither removing nor inserting fails.
-        for subject in known.iter().flat_map(|(_, subjects)| subjects.iter()) {
-            let _ = streams.by_subject.remove(subject.as_bytes(), &name);
+        if self.windows.get(name).is_some_and(|(_, known)| known != *subjects) {
+            self.windows.remove(name);
         }
-        streams.by_name.remove(&name);
-        if let Some(limiter) = limiter {
-            for subject in subjects.iter() {
-                let _ = streams.by_subject.insert(subject.as_bytes(), name.clone());
-            }
-            streams.by_name.insert(name, (limiter, subjects.clone()));
-        }
-        if streams.by_name.is_empty() {
-            *all = None;
+        match (self.streams.get(name), Limiter::new(limit)) {
+            (Some((known, same)), _) if known.limit == limit && same == *subjects => return,
+            (None, None) => return,
+            (_, Some(limiter)) => self.streams.insert(name, subjects, limiter),
+            (Some(_), None) => self.streams.remove(name),
         }
         self.generation.fetch_add(1, Ordering::Release);
+    }
+
+    /// Adds credit to the window of a stream with these subjects, or opens one.
+    pub fn grant_credit(&self, name: &str, subjects: &Arc<[String]>, bytes: u64, now: Instant) {
+        match self.windows.get(name) {
+            Some((window, _)) => window.grant(bytes, now),
+            None => self.windows.insert(name, subjects, Arc::new(PublishWindow::new(now))),
+        }
+    }
+
+    /// The window of the stream that stores this subject.
+    pub fn window_of(&self, subject: &[u8]) -> Option<Arc<PublishWindow>> {
+        self.windows.of_subject(subject)
     }
 }
 

@@ -158,6 +158,11 @@ impl Inbox {
         self.pending_bytes.load(Ordering::Relaxed)
     }
 
+    /// In the inbox of a shard, the part of [`Inbox::pending_bytes`] that is known to be an account's.
+    pub fn pending_bytes_of(&self, account: &Account) -> usize {
+        self.state.lock().pending_by_account.get(&account.id).copied().unwrap_or(0)
+    }
+
     /// Messages that were not taken yet.
     pub fn waiting(&self) -> usize {
         self.state.lock().batches.iter().map(|batch| batch.len()).sum()

@@ -410,6 +410,17 @@ impl Host for Driver<'_> {
         account.rate_limits.set_stream_limit(stream, &subjects, limit);
     }
 
+    fn grant_credit(&mut self, account: &str, stream: &StreamConfig, bytes: u64) {
+        if let Some(account) = self.publisher.server().account(account) {
+            account.rate_limits.grant_credit(&stream.name, &stream.subjects, bytes, Instant::now());
+        }
+    }
+
+    fn unread_bytes(&self, account: &str) -> u64 {
+        let Subscriptions { accounts, inbox, .. } = &*self.subscriptions;
+        accounts.get(account).map_or(0, |account| inbox.pending_bytes_of(account) as u64)
+    }
+
     fn count_replicated(&mut self, account: &str, messages: usize, bytes: usize) {
         let Some(account) = self.subscriptions.accounts.get(account) else { return };
         let sent = TrafficBatch {

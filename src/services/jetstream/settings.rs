@@ -95,6 +95,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         batches: batches(o),
         tar_backups: has_flag("js_tar_backups"),
         ack_format: if has_flag("js_ack_fc_v2") { AckFormat::V2 } else { AckFormat::V1 },
+        api_reply_v2: has_flag("js_api_reply_v2"),
         snapshot_sources: has_flag("js_snapshot_sources"),
     })
 }

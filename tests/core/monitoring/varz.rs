@@ -127,7 +127,7 @@ fn defaults_are_those_of_the_reference() {
             "feature_flags",
             json!({
                 "js_ack_fc_v2": false, "js_raft_delete_range": true,
-                "js_snapshot_sources": false, "js_tar_backups": false
+                "js_api_reply_v2": false, "js_snapshot_sources": false, "js_tar_backups": false
             }),
         ),
         ("system_account", json!("$SYS")),
@@ -202,7 +202,7 @@ fn configuration_is_shown() {
             "feature_flags",
             json!({
                 "js_ack_fc_v2": true, "js_raft_delete_range": true,
-                "js_snapshot_sources": false, "js_tar_backups": false
+                "js_api_reply_v2": false, "js_snapshot_sources": false, "js_tar_backups": false
             }),
         ),
         ("max_subscriptions", json!(77)),

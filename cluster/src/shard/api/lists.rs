@@ -6,6 +6,7 @@
 use super::router::{Request, RequestInfo};
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
+use crate::raft::types::Index;
 use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
@@ -344,7 +345,14 @@ impl ClusterState {
             ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
             _ => return,
         };
-        if let Some(json) = self.info_of(&asset, cx) {
+        let request: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+        if request.get("state") == Some(&Value::Bool(true)) {
+            // A Go leader asks all replicas for this before it finishes a change of peers.
+            if let Some(state) = self.complete_state(&asset, Index(1), cx) {
+                let report = serde_json::json!({ "peer": self.own.to_string(), "state": state });
+                self.send_response(&message.reply, report.to_string().as_bytes(), cx);
+            }
+        } else if let Some(json) = self.info_of(&asset, cx) {
             self.send_response(&message.reply, &json, cx);
         }
     }

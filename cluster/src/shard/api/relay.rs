@@ -1,7 +1,8 @@
 //! Relays local clients' requests to the other servers, and the replies back.
 //!
 //! Requests go out in the system account, with a header that identifies the client and a reply subject of this server.
-//! The relay forwards answers on that subject to the client.
+//! The relay forwards the first reply on that subject to the client. Around a change of leader, two
+//! servers may both reply.
 //!
 //! The reply to a creation travels in the system account and the interest of the new stream or consumer in the
 //! client's, over another connection. The reply waits here for that interest, or the client's first publish would
@@ -15,12 +16,11 @@ use jetstream::headers;
 use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
 use jetstream::util::random::Random;
 use serde_json::Value;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How long the relay waits for a reply. Some arrive only when a restore or a move is done.
 const TIMEOUT: Time = Time::from_secs(120);
-/// The memory of one account's requests that wait for replies; beyond it, its oldest is dropped. A
-/// request stays after its first reply, because others may follow.
+/// The memory of one account's requests that wait for replies; beyond it, its oldest is dropped.
 const MAX_ACCOUNT_BYTES: usize = 8 << 20;
 /// What a request takes besides its reply subject.
 const OVERHEAD: usize = 256;
@@ -29,7 +29,6 @@ const OVERHEAD: usize = 256;
 const INTEREST_WAIT: (Time, Time) = (Time::from_millis(100), Time::from_millis(1));
 
 /// A client that waits for a reply.
-#[derive(Clone)]
 struct Waiting {
     account: String,
     reply: Bytes,
@@ -41,7 +40,7 @@ struct Waiting {
 /// The numbers of an account's requests, the oldest first, and their memory.
 #[derive(Default)]
 struct AccountRequests {
-    numbers: VecDeque<u64>,
+    numbers: BTreeSet<u64>,
     bytes: usize,
 }
 
@@ -98,23 +97,27 @@ impl Relay {
         // A copy, or the reply subject would keep its whole batch in memory.
         let reply = Bytes::copy_from_slice(&request.reply);
         let own = self.accounts.entry(account.to_owned()).or_default();
-        own.numbers.push_back(self.last);
+        own.numbers.insert(self.last);
         own.bytes += reply.len() + OVERHEAD;
         self.waiting
             .insert(self.last, Waiting { account: account.to_owned(), reply, creates, sent: now });
-        while self.accounts.get(account).is_some_and(|own| own.bytes > MAX_ACCOUNT_BYTES) {
-            self.drop_oldest(account);
+        while let Some(own) = self.accounts.get(account).filter(|own| own.bytes > MAX_ACCOUNT_BYTES)
+            && let Some(oldest) = own.numbers.first()
+        {
+            self.remove(*oldest);
         }
         format!("{}{}", self.prefix, self.last).into()
     }
 
-    fn drop_oldest(&mut self, account: &str) {
-        let Some(own) = self.accounts.get_mut(account) else { return };
-        let dropped = own.numbers.pop_front().and_then(|number| self.waiting.remove(&number));
-        own.bytes = own.bytes.saturating_sub(dropped.map_or(0, |it| it.reply.len() + OVERHEAD));
+    fn remove(&mut self, number: u64) -> Option<Waiting> {
+        let client = self.waiting.remove(&number)?;
+        let own = self.accounts.get_mut(&client.account)?;
+        own.numbers.remove(&number);
+        own.bytes -= client.reply.len() + OVERHEAD;
         if own.numbers.is_empty() {
-            self.accounts.remove(account);
+            self.accounts.remove(&client.account);
         }
+        Some(client)
     }
 
     /// Forwards a reply to its client; `false` if the message is not for the relay.
@@ -123,15 +126,15 @@ impl Relay {
             return false;
         };
         let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok());
-        let Some(client) = number.and_then(|number| self.waiting.get(&number)) else { return true };
+        let Some(client) = number.and_then(|number| self.remove(number)) else { return true };
         let subject = client.creates.then(|| first_subject(&response.payload)).flatten();
         match subject.filter(|subject| !out.has_interest(&client.account, subject.as_bytes())) {
             Some(subject) => {
-                let (client, response) = (client.clone(), response.clone());
+                let response = response.clone();
                 self.held.push(Held { client, response, subject, until: now + INTEREST_WAIT.0 });
                 self.next_look = now + INTEREST_WAIT.1;
             }
-            None => deliver(client, response, out),
+            None => deliver(&client, response, out),
         }
         true
     }
@@ -151,8 +154,10 @@ impl Relay {
             }
             waits
         });
-        while let Some(oldest) = self.waiting.values().next().filter(|it| it.sent + TIMEOUT < now) {
-            self.drop_oldest(&oldest.account.clone());
+        while let Some((oldest, client)) = self.waiting.first_key_value()
+            && client.sent + TIMEOUT < now
+        {
+            self.remove(*oldest);
         }
     }
 }

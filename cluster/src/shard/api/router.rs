@@ -59,6 +59,8 @@ enum Awaited {
     Applied(Index),
     /// This server leads the stream or consumer, and hears from its quorum.
     Lead(Asset),
+    /// The stream that scales down has chosen the peers that stay.
+    Peers(Asset),
     /// Other servers have sent the consumers for a backup of the stream.
     Consumers(Asset, RemoteConsumers),
 }
@@ -419,6 +421,15 @@ impl ClusterState {
             return self.forward(self.shard.holder_of(account, &asset.stream), &request, cx);
         }
         let Some(call) = call else { return };
+        if let Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } = call
+            && may_wait
+            && self.meta.leads.is_some()
+            && self.meta.planned().is_choosing_peers(account, stream)
+        {
+            // On a peer that leaves, the consumer would have to move while it delivers.
+            let awaited = Awaited::Peers(crate::shard::control::asset(account, stream, None));
+            return self.wait(request, awaited, cx);
+        }
         let may_be_stale = is_read(&call) && self.groups.is_isolated_leader(self.meta.id, cx.time);
         if may_be_stale || self.is_meta_leaderless(cx.time) {
             self.refuse(&call, &request, ErrorKind::ClusterNotAvail.into(), cx);
@@ -472,8 +483,8 @@ impl ClusterState {
             return;
         };
         let Some(asset) = asset_of(&call, &request.account) else { return };
-        if is_info(&call) && may_wait && self.awaits_first_leader(&asset, cx) {
-            // A restore is confirmed before the first election, and tools ask for the info at once.
+        if is_info(&call) && may_wait && self.awaits_leader(&asset, cx) {
+            // A restore or a step-down is confirmed before the election, and tools ask for the info at once.
             return self.wait(request, Awaited::Lead(asset), cx);
         }
         if may_wait
@@ -496,6 +507,9 @@ impl ClusterState {
                     self.groups.raft(self.meta.id).is_none_or(|raft| raft.progress().1 >= *index)
                 }
                 Awaited::Lead(asset) => self.serves_reads(asset, cx),
+                Awaited::Peers(Asset { account, stream, .. }) => {
+                    !self.meta.planned().is_choosing_peers(account, stream)
+                }
                 Awaited::Consumers(_, remote) => remote.is_due(cx.time),
             };
             if !is_there && cx.time < request.until {

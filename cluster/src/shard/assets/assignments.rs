@@ -403,6 +403,9 @@ impl ClusterState {
             return;
         }
         if !new.group.has(self.own) {
+            if let Some(id) = cx.engine.hosted(account, name) {
+                cx.engine.set_moved(id, None);
+            }
             return self.remove_local_stream(&stream, None, cx);
         }
         let assigned = self.meta.assignments().stream(account, name);
@@ -836,6 +839,7 @@ impl ClusterState {
             }
         }
         if !new.group.has(self.own) {
+            cx.engine.set_moved(stream, Some(&new.name));
             return self.remove_local_consumer(&consumer, None, cx);
         }
         let running = cx.engine.hosted_consumer(stream, &new.name);

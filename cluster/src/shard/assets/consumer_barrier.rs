@@ -15,7 +15,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{ClientId, Incoming, Outgoing};
+use jetstream::shard::{ClientId, Incoming, Outgoing, Shard};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -69,7 +69,10 @@ impl ClusterState {
         reply: &Reply,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        if asset.consumer.is_none() || self.control.confirmations.0.len() >= MAX_WAITING {
+        if reply.is_confirmed
+            || asset.consumer.is_none()
+            || self.control.confirmations.0.len() >= MAX_WAITING
+        {
             return false;
         }
         let key = self.random.next();
@@ -86,6 +89,37 @@ impl ClusterState {
         waits
     }
 
+    /// Requests the confirmations for a new replicated consumer, whose start is not committed yet.
+    pub(super) fn confirm_before_start(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+        let Some(group) = self.control.assets.groups.get_mut(&id) else { return };
+        let (asset, local) = (group.asset.clone(), group.local);
+        let mut replies = std::mem::take(&mut group.replies);
+        replies.retain(|reply| !self.awaits_confirmation(&asset, local, reply, cx));
+        self.control.assets.groups.entry(id).and_modify(|group| group.replies = replies);
+    }
+
+    /// Whether a new consumer's leader must not propose its start yet. Followers take the commit for
+    /// the sign that the client has its reply.
+    pub(crate) fn delays_start(&self, consumer: u64, engine: &Shard) -> bool {
+        !engine.knows_consumer(consumer)
+            && (engine.is_counting(consumer)
+                || self.control.confirmations.0.values().any(|waiting| waiting.local == consumer))
+    }
+
+    fn end_confirmation(&mut self, waiting: Waiting, cx: &mut ClusterContext<'_>) {
+        let Waiting { consumer, local, reply, .. } = waiting;
+        if cx.engine.knows_consumer(local) {
+            self.announce(&consumer, local, &reply, cx);
+        } else {
+            self.assignment_hosted(
+                consumer,
+                local,
+                Some(Reply { is_confirmed: true, ..reply }),
+                cx,
+            );
+        }
+    }
+
     /// Asks again, and sends the replies that cannot be confirmed any more.
     pub(crate) fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
         for (key, waiting) in std::mem::take(&mut self.control.confirmations.0) {
@@ -94,7 +128,7 @@ impl ClusterState {
             {
                 self.control.confirmations.0.insert(key, waiting);
             } else {
-                self.announce(&waiting.consumer, waiting.local, &waiting.reply, cx);
+                self.end_confirmation(waiting, cx);
             }
         }
     }
@@ -117,7 +151,7 @@ impl ClusterState {
         } else if let Some(waiting) =
             last.parse().ok().and_then(|key| self.control.confirmations.0.remove(&key))
         {
-            self.announce(&waiting.consumer, waiting.local, &waiting.reply, cx);
+            self.end_confirmation(waiting, cx);
         }
     }
 

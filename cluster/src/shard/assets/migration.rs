@@ -12,10 +12,11 @@ use crate::meta::op::Op;
 use crate::meta::planner::consumer_replicas;
 use crate::raft::Time;
 use crate::raft::types::{Index, PeerId, Term};
-use crate::shard::replica::streams::StreamReplica;
 use crate::shard::{ClusterContext, ClusterState, is_over_after};
 use jetstream::api::responses::MigrationStatus;
 use jetstream::shard::{ClientId, Incoming, Level, Outgoing};
+use jetstream::stream::Stream;
+use jetstream::types::StreamState;
 use jetstream::util::random::Random;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -459,6 +460,23 @@ impl ClusterState {
         }
     }
 
+    /// The state of the local replica of a stream, if it has applied the entry `applied` and synced
+    /// the messages that it has fetched. Other peers may leave on the strength of it.
+    pub(crate) fn complete_state(
+        &self,
+        stream: &Asset,
+        applied: Index,
+        cx: &mut ClusterContext<'_>,
+    ) -> Option<StreamState> {
+        let id = self.group_of(stream, cx.engine)?;
+        let replica = self.stream_replicas.get(&id)?;
+        let is_complete = replica.failure.is_none()
+            && replica.progress.current_at.is_some()
+            && cx.engine.sync_through(replica.stream, replica.progress.fetched, cx.out)
+            && self.groups.raft(id)?.progress().1 >= applied;
+        cx.engine.stream(replica.stream).filter(|_| is_complete).map(Stream::state)
+    }
+
     /// Handles a completeness check or its reply; `false` for other subjects.
     pub(crate) fn migration_message(
         &mut self,
@@ -468,19 +486,8 @@ impl ClusterState {
     ) -> bool {
         if subject.starts_with(CHECK_PREFIX) {
             let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
-            let id = self.group_of(
-                &crate::shard::control::asset(&check.account, &check.stream, None),
-                cx.engine,
-            );
-            let mut is_complete = |replica: &StreamReplica| {
-                replica.failure.is_none()
-                    && replica.progress.current_at.is_some()
-                    && cx.engine.sync_through(replica.stream, replica.progress.fetched, cx.out)
-            };
-            let applied = id
-                .filter(|id| self.stream_replicas.get(id).is_some_and(&mut is_complete))
-                .and_then(|id| self.groups.raft(id));
-            if applied.is_some_and(|raft| raft.progress().1.0 >= check.applied.max(1)) {
+            let stream = crate::shard::control::asset(&check.account, &check.stream, None);
+            if self.complete_state(&stream, Index(check.applied.max(1)), cx).is_some() {
                 self.send_response(&message.reply, br#"{"data":{"status":"ok"}}"#, cx);
             }
             return true;

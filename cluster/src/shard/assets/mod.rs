@@ -39,6 +39,8 @@ pub(crate) struct Reply {
     pub announcement: Announcement,
     /// The name of the group in the assignment.
     pub group: String,
+    /// It need not wait for the stream's leader any more: see [`consumer_barrier`].
+    is_confirmed: bool,
 }
 
 impl Reply {
@@ -55,6 +57,7 @@ impl Reply {
             request_subject: new.subject.clone(),
             client: new.client.clone(),
             group: new.group.name.clone(),
+            is_confirmed: false,
             announcement,
         })
     }
@@ -69,6 +72,7 @@ impl Reply {
             request_subject: new.subject.clone(),
             client: new.client.clone(),
             group: new.group.name.clone(),
+            is_confirmed: false,
             announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
         })
     }
@@ -157,18 +161,16 @@ impl ClusterState {
         })
     }
 
-    /// Whether this server is about to create an asset, has a replica of one whose first election is under way,
+    /// Whether this server is about to create an asset, has a replica of one whose election is under way,
     /// or has just been elected to lead it.
-    pub(crate) fn awaits_first_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn awaits_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         if local_id(asset, cx.engine).is_none() {
             let changes = &self.control.changes;
             return (changes.has_queued() || changes.is_blocked(&asset.account, &asset.stream))
                 && self.assigned_group(asset).is_some_and(|(group, _)| group.has(self.own));
         }
         let Some(id) = self.group_of(asset, cx.engine) else { return false };
-        let is_elected = self.groups.raft(id).is_some_and(|raft| raft.leader() == Some(self.own));
-        let group = self.control.assets.get(id);
-        group.is_some_and(|group| is_elected || !group.has_had_leader)
+        self.groups.raft(id).and_then(Raft::leader).is_none_or(|leader| leader == self.own)
             && !self.leads_asset(asset, cx.engine)
             && !self.is_leaderless_member(asset, cx)
     }
@@ -287,6 +289,9 @@ impl ClusterState {
                 || cx.engine.stream(group.local).is_some_and(Stream::has_limits_in_flight)
             {
                 assets.replying.insert(id);
+                if consumer.is_some() && !cx.engine.knows_consumer(group.local) {
+                    self.confirm_before_start(id, cx);
+                }
                 continue;
             }
             let (asset, local) = (group.asset.clone(), group.local);
@@ -297,8 +302,8 @@ impl ClusterState {
     }
 
     /// Forgets the replies that are left to another server, once that can send them: an entry of its term is committed,
-    /// and a consumer's start. If it falls before that, its successor answers. If it falls while it still counts a
-    /// consumer's messages or awaits a confirmation, nobody does, and the client must ask again.
+    /// and a consumer's start. If it falls before that, its successor replies. So a leader
+    /// proposes a consumer's start only when the reply can follow: see [`Self::delays_start`].
     pub(crate) fn forget_sent_replies(&mut self, id: u64, engine: &Shard) {
         let Some(group) = self.control.assets.groups.get_mut(&id) else { return };
         let other_has_committed = |raft: &Raft| {

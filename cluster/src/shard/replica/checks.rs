@@ -329,6 +329,9 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) {
         if let Some(replica) = self.consumers.get(&id) {
+            if replica.delivers {
+                self.send_open_requests(id, &[], cx);
+            }
             self.propose_for_consumer(id, replica.consumer, cx);
         }
         self.groups.step_down(id, successor, cx.time, cx.out);

@@ -8,6 +8,7 @@ pub(crate) mod consumers;
 pub(crate) mod digests;
 pub(crate) mod disk_reserve;
 pub(crate) mod propose;
+pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
 pub(crate) mod repair;
 pub(crate) mod streams;

@@ -56,6 +56,8 @@ impl ClusterState {
                 self.replication.held_back.insert(asset);
             } else if !self.consumers.contains_key(&id) {
                 self.propose_for_stream(id, asset, None, cx);
+            } else if self.delays_start(asset, cx.engine) {
+                self.replication.held_back.insert(asset);
             } else if may_linger && cx.engine.proposals_can_wait(asset) {
                 if self.replication.lingering.is_empty() {
                     self.replication.linger_until = cx.time + LINGER;

@@ -42,19 +42,32 @@ impl ClusterState {
             return;
         }
         for id in std::mem::take(&mut self.replication.new_requests) {
-            let Some((replica, raft)) = self.consumers.get(&id).zip(self.groups.raft(id)) else {
-                continue;
-            };
-            let mut list = replica.group.clone().into_bytes();
-            for reply in cx.engine.open_requests(replica.consumer).iter().take(MAX_KEPT) {
-                list.push(b' ');
-                list.extend_from_slice(reply);
+            if let Some(replica) = self.consumers.get(&id).filter(|replica| replica.delivers) {
+                self.send_open_requests(id, &cx.engine.open_requests(replica.consumer), cx);
             }
-            for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
-                let subject = subject(*peer);
-                let message = Outgoing::plain(subject.as_bytes(), &list);
-                cx.out.send(&self.settings.system_account, ClientId(id), message);
-            }
+        }
+    }
+
+    /// Replaces the requests that the followers of a consumer keep. A leader that ends its requests
+    /// itself sends none, so that its successor does not end them again.
+    pub(crate) fn send_open_requests(
+        &self,
+        id: u64,
+        replies: &[Bytes],
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some((replica, raft)) = self.consumers.get(&id).zip(self.groups.raft(id)) else {
+            return;
+        };
+        let mut list = replica.group.clone().into_bytes();
+        for reply in replies.iter().take(MAX_KEPT) {
+            list.push(b' ');
+            list.extend_from_slice(reply);
+        }
+        for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
+            let subject = subject(*peer);
+            let message = Outgoing::plain(subject.as_bytes(), &list);
+            cx.out.send(&self.settings.system_account, ClientId(id), message);
         }
     }
 

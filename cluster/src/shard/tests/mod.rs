@@ -20,6 +20,7 @@ mod membership;
 mod messages;
 mod mixed;
 mod moves;
+mod one_reply;
 mod operator;
 mod outages;
 mod placement;

@@ -151,6 +151,7 @@ impl Shard {
             resources: Arc::new(StreamResources { server: self.usage.clone(), account: usage }),
             overhead: overhead.unwrap_or_default(),
             staging,
+            api_reply_v2: self.settings.api_reply_v2,
             is_encrypted: self.settings.keys.is_some(),
             seed: self.random.next(),
         };

@@ -300,6 +300,20 @@ impl Shard {
         self.pump_consumer(id, now, out);
     }
 
+    /// Calls [`Consumer::set_moved`] for the consumer of that name, or for all of a stream.
+    pub fn set_moved(&mut self, stream: u64, consumer: Option<&str>) {
+        let Some(StreamEntry { consumers, consumer_ids, .. }) = self.streams.get_mut(&stream)
+        else {
+            return;
+        };
+        let Some(name) = consumer else {
+            return consumers.values_mut().for_each(|entry| entry.consumer.set_moved());
+        };
+        if let Some(entry) = consumer_ids.get(name).and_then(|id| consumers.get_mut(id)) {
+            entry.consumer.set_moved();
+        }
+    }
+
     /// Tells the clients of pull requests that a former leader held to ask again.
     pub fn end_requests(&self, id: u64, replies: &[Bytes], out: &mut dyn Host) {
         let Some(entry) = self.streams.consumer(id) else { return };

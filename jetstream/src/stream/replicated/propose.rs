@@ -217,6 +217,11 @@ impl Stream {
         Some(leader.proposed_bytes)
     }
 
+    /// The bytes of the messages that wait to be proposed.
+    pub fn queued_bytes(&self) -> u64 {
+        self.leader().map_or(0, |leader| leader.queued_bytes)
+    }
+
     /// The changes to propose, in order. The driver must propose all of them in one call, or end the leadership.
     pub fn take_proposals(&mut self) -> Vec<Change> {
         let Some(leader) = self.leader_mut() else { return Vec::new() };

@@ -1,10 +1,11 @@
 //! Asking an origin for a consumer.
 
-use super::names::digit;
+use super::names::{digit, short_hash};
 use crate::api::error::ApiError;
 use crate::config::{AckPolicy, ConsumerConfig, ExternalStream, StreamSource};
 use crate::gojson;
 use crate::store::file::record::MAX_SEQUENCE;
+use crate::stream::StreamContext;
 use crate::util::random::Random;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -72,6 +73,22 @@ pub(super) fn deliver_subject(kind: Kind, source: &StreamSource, random: &mut Ra
     } else {
         random.inbox(&format!("{prefix}.{token}")).replace("..", ".")
     }
+}
+
+/// What the reply subject of a request for a consumer starts with: `$JSC.R`, or in version 2
+/// `$JSC.R.<origin's domain or _>.<account hash>.<origin>.<consumer>`.
+pub(super) fn reply_prefix(
+    source: &StreamSource,
+    requested: Option<&ConsumerConfig>,
+    context: &StreamContext,
+) -> String {
+    let consumer = requested.map(|it| &it.name).or(source.consumer.as_ref().map(|it| &it.name));
+    let Some(consumer) = consumer.filter(|_| context.api_reply_v2) else {
+        return "$JSC.R".to_owned();
+    };
+    let domain = source.external.as_ref().and_then(|it| it.api_prefix.split('.').nth(1));
+    let domain = domain.filter(|domain| !domain.is_empty()).unwrap_or("_");
+    format!("$JSC.R.{domain}.{}.{}.{consumer}", short_hash(&context.account), source.name)
 }
 
 /// The configuration every consumer of this kind has. Where it starts and what it filters is left

@@ -13,9 +13,6 @@ use crate::types::{StreamSequence, StreamState};
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
 
-/// The prefix of subjects for replies.
-const REPLY_PREFIX: &str = "$JSC.R";
-
 /// Where a source resumes whose position a Go server has not passed on. The stream holds no message
 /// of it, so whatever was copied is among the removed messages: the source resumes after those.
 fn start_without_position(configured: Option<DateTime>, state: &StreamState) -> Option<DateTime> {
@@ -59,11 +56,12 @@ impl Stream {
         level: Level,
         now: Timestamp,
     ) {
-        // Each attempt has a subject of its own, so that a late reply to the one before is not taken
-        // for the reply to this one.
-        let reply = Bytes::from(self.random.inbox(REPLY_PREFIX));
         let responses = self.sourcing.subscription();
         let Some(link) = self.sourcing.link_mut(number) else { return };
+        let prefix = request::reply_prefix(&link.source, requested.as_deref(), &self.context);
+        // Each attempt has a subject of its own, so that a late reply to the one before is not taken
+        // for the reply to this one.
+        let reply = Bytes::from(self.random.inbox(&prefix));
         self.outbox.push(StreamEffect::Subscribe { id: responses, subject: reply.clone() });
         let wait = if requested.is_some() { REPLY_TIMEOUT } else { RESET_TIMEOUT };
         let (until, interval) = (now.saturating_add(wait), REPEAT_INTERVAL);

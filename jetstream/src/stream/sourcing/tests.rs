@@ -160,6 +160,24 @@ fn domain_is_part_of_the_request() {
 }
 
 #[test]
+fn a_reply_subject_of_version_2_names_the_origin_and_the_consumer() {
+    let external = ExternalStream { api_prefix: "$JS.E.API".to_owned(), ..Default::default() };
+    for (external, domain) in [(None, "_"), (Some(external), "E")] {
+        let context = StreamContext {
+            account: "A".to_owned(),
+            api_reply_v2: true,
+            ..StreamContext::default()
+        };
+        let mut bench = Bench::with(mirror(StreamSource { external, ..origin("O") }), context);
+        let request = request(&mut bench);
+        let name = request.config()["name"].as_str().expect("a name").to_owned();
+        let reply = String::from_utf8_lossy(&request.message.reply);
+        let (prefix, _) = reply.rsplit_once('.').expect("tokens");
+        assert_eq!(prefix, format!("$JSC.R.{domain}.NUmM6cRx.O.{name}"));
+    }
+}
+
+#[test]
 fn filter_is_part_of_the_request_and_its_subject() {
     let name = format!("JS_MIRROR_{}", names::short_hash("S $G"));
     for source in [filtered("O", "a.*"), transformed("O", "a.*", "b.$1")] {

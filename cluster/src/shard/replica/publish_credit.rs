@@ -1,0 +1,101 @@
+//! Flow control for publishers of large messages, on whichever server they are.
+//!
+//! Routes and gateways are never paused, so a stream can only refuse what they bring too fast.
+//! Instead its leader grants credit for the bytes that it has received, while few wait. Each server
+//! pauses its own publishers when they have used their credit (`Host::grant_credit`). Go servers
+//! do not subscribe to the grants.
+
+use crate::raft::Time;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The subject of [`Grant`]s, in the system account.
+pub(crate) const SUBJECT: &str = "$JSC.CREDIT";
+/// Credit is granted in units of at least this size.
+const MIN_GRANT_BYTES: u64 = 4 << 20;
+/// While more than this waits for a stream, its publishers get only a trickle of credit.
+const MAX_BACKLOG_BYTES: u64 = 16 << 20;
+/// Keeps publishers from starving behind those who need no credit, and their window from expiring.
+const TRICKLE: (u64, Time) = (256 << 10, Time::from_millis(250));
+/// A stream that has received no large message for this long is forgotten.
+const IDLE_AFTER: Time = Time::from_secs(10);
+
+/// More credit for the publishers of a stream.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Grant {
+    pub account: String,
+    pub stream: String,
+    pub bytes: u64,
+}
+
+/// The credit that the streams of one shard owe. A stream is here only while it gets large messages.
+#[derive(Default)]
+pub(crate) struct OwedCredit {
+    streams: BTreeMap<u64, Owed>,
+    /// Some stream owes [`MIN_GRANT_BYTES`].
+    is_due: bool,
+}
+
+#[derive(Default)]
+struct Owed {
+    bytes: u64,
+    received_at: Time,
+    next_trickle: Time,
+}
+
+impl OwedCredit {
+    /// Records a large message.
+    pub fn received(&mut self, stream: u64, bytes: usize, now: Time) {
+        let owed = self.streams.entry(stream).or_default();
+        (owed.bytes, owed.received_at) = (owed.bytes.saturating_add(bytes as u64), now);
+        self.is_due |= owed.bytes >= MIN_GRANT_BYTES;
+    }
+
+    /// The streams that grant credit now, with its bytes. `backlog` gives the bytes that wait for one.
+    pub fn take_grants(&mut self, now: Time, backlog: impl Fn(u64) -> u64) -> Vec<(u64, u64)> {
+        let mut grants = Vec::new();
+        if !std::mem::take(&mut self.is_due) {
+            return grants;
+        }
+        for (id, owed) in self.streams.iter_mut().filter(|(_, it)| it.bytes >= MIN_GRANT_BYTES) {
+            if backlog(*id) <= MAX_BACKLOG_BYTES {
+                grants.push((*id, std::mem::take(&mut owed.bytes)));
+                continue;
+            }
+            self.is_due = true;
+            if owed.next_trickle <= now {
+                owed.next_trickle = now + TRICKLE.1;
+                grants.push((*id, TRICKLE.0));
+            }
+        }
+        grants
+    }
+
+    /// Forgets the streams that are idle or gone.
+    pub fn forget_idle(&mut self, now: Time) {
+        self.streams
+            .retain(|_, it| it.bytes >= MIN_GRANT_BYTES || now < it.received_at + IDLE_AFTER);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn received_bytes_are_granted_once_the_backlog_is_small() {
+        let (mut credit, stream, now) = (OwedCredit::default(), 1, Time::ZERO);
+        let (small, large) = (|_| MAX_BACKLOG_BYTES, |_| MAX_BACKLOG_BYTES + 1);
+        credit.received(stream, 3 << 20, now);
+        assert_eq!(credit.take_grants(now, small), []);
+        credit.received(stream, 3 << 20, now);
+        assert_eq!(credit.take_grants(now, large), [(stream, TRICKLE.0)]);
+        assert_eq!(credit.take_grants(now, large), []);
+        let now = now + IDLE_AFTER;
+        credit.forget_idle(now);
+        assert_eq!(credit.take_grants(now, large), [(stream, TRICKLE.0)]);
+        assert_eq!(credit.take_grants(now, small), [(stream, 6 << 20)]);
+        credit.forget_idle(now);
+        assert!(credit.streams.is_empty());
+    }
+}

@@ -1,0 +1,115 @@
+//! A request gets one true reply, also while leaders and peers change.
+
+use super::script::{SECOND, error_code, text};
+use super::test_cluster::TestCluster;
+use serde_json::json;
+use std::time::Duration;
+
+#[test]
+fn a_pull_is_told_once_that_its_consumer_has_another_leader() {
+    for (replicas, call) in [
+        (3, "CONSUMER.LEADER.STEPDOWN.S.c"),
+        (3, "STREAM.PEER.REMOVE.S"),
+        (1, "STREAM.PEER.REMOVE.S"),
+        (2, "CONSUMER.PEER.REMOVE.S.c"),
+        (1, "CONSUMER.PEER.REMOVE.S.c"),
+        (1, "CONSUMER.PEER.EVACUATE.S.c"),
+    ] {
+        let mut cluster = TestCluster::new(4);
+        cluster.add_stream(json!({}));
+        cluster.add_consumer(json!({ "num_replicas": replicas }));
+        let peer = format!("s{}", cluster.leader("S.c"));
+        let deletions = cluster.subscribe(0, "$JS.EVENT.ADVISORY.CONSUMER.DELETED.>");
+        let pull = cluster.pull("c", json!({ "batch": 1, "expires": 60 * SECOND }));
+        cluster.seconds(1);
+        let body = if call.contains("PEER") { json!({ "peer": peer }) } else { json!({}) };
+        cluster.call_ok(call, body);
+        cluster.seconds(12);
+        let statuses: Vec<_> = cluster.take(pull).iter().map(|it| text(&it.header)).collect();
+        assert_eq!(statuses, ["NATS/1.0 409 Leadership Change\r\n\r\n"], "R{replicas} {call}");
+        assert_eq!(cluster.take(deletions).len(), 0, "R{replicas} {call}");
+    }
+}
+
+#[test]
+fn a_creation_gets_its_reply_when_the_leader_fails_while_it_awaits_the_streams_leader() {
+    let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+    let server = cluster.leading("");
+    cluster.hand_over("S", server);
+    cluster.drop_messages("$JSC.KNOWS.", None);
+    let inbox = cluster.subscribe(server, "created");
+    // A consumer that the stream's leader leads too needs no confirmation.
+    let held = (0..20).find(|n| {
+        let config = json!({ "durable_name": format!("c{n}"), "ack_policy": "explicit" });
+        let request = json!({ "stream_name": "S", "config": config }).to_string();
+        cluster.publish(
+            server,
+            &format!("$JS.API.CONSUMER.CREATE.S.c{n}"),
+            "created",
+            "",
+            &request,
+        );
+        cluster.seconds(2);
+        cluster.take(inbox).is_empty()
+    });
+    let leader = cluster.elected(&format!("S.c{}", held.expect("a held reply")));
+    cluster.kill(leader.expect("a leader"), false);
+    cluster.drop_nothing();
+    cluster.seconds(4);
+    assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
+}
+
+#[test]
+fn info_requests_during_a_transfer_of_leadership_get_one_reply_each() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.transit().job_time = (0..3).map(|server| (server, Duration::from_millis(20))).collect();
+    let inbox = cluster.subscribe(0, "info");
+    for (kind, name) in [("STREAM", "S"), ("CONSUMER", "S.c")] {
+        cluster.publish(0, &format!("$JS.API.{kind}.LEADER.STEPDOWN.{name}"), "nobody", "", "");
+        for _ in 0..50 {
+            cluster.run_for(Duration::from_millis(4));
+            cluster.publish(0, &format!("$JS.API.{kind}.INFO.{name}"), "info", "", "");
+        }
+        cluster.seconds(4);
+        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0; 50]);
+    }
+}
+
+/// Acknowledgements that arrive while a consumer moves are lost, as in any change of its leader.
+#[test]
+fn a_consumer_that_is_created_during_a_scale_down_starts_where_the_stream_stays() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    let stays = format!("s{}", cluster.leading("S"));
+    cluster.drop_messages("RECONCILE", None);
+    cluster.begin_edit(json!({ "num_replicas": 1 }));
+    cluster.run_for(Duration::from_millis(100));
+    let inbox = cluster.subscribe(0, "created");
+    for n in 0..8 {
+        let config = json!({ "durable_name": format!("c{n}"), "deliver_subject": format!("d{n}") });
+        let request = json!({ "stream_name": "S", "config": config }).to_string();
+        cluster.publish(0, &format!("$JS.API.CONSUMER.CREATE.S.c{n}"), "created", "", &request);
+    }
+    cluster.run_for(Duration::from_millis(100));
+    cluster.drop_nothing();
+    cluster.seconds(3);
+    let replies = cluster.take_json(inbox);
+    let leaders: Vec<_> = replies.iter().map(|it| it["cluster"]["leader"].as_str()).collect();
+    assert_eq!(leaders, [Some(&*stays); 8]);
+}
+
+/// A Go leader finishes a change of peers only when enough of them have reported their state.
+#[test]
+fn every_replica_reports_its_state_to_a_go_leader() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..3);
+    let inbox = cluster.subscribe_as_system(0, "states");
+    cluster.publish_as_system(0, "$JSC.SI.A.S", "states", br#"{"state":true}"#);
+    cluster.seconds(1);
+    let replies = cluster.take_json(inbox);
+    assert_eq!(replies.len(), 3);
+    for peer in cluster.assigned("S").peers {
+        let reply = replies.iter().find(|it| it["peer"] == peer.to_string()).expect("a reply");
+        assert_eq!(reply["state"]["last_seq"], 3);
+    }
+}

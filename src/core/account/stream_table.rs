@@ -1,0 +1,72 @@
+//! A value for some of an account's streams, which publishers find by subject.
+
+use ::sublist::gsl::GenericSublist;
+use parking_lot::RwLock;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// A stream's value and its subjects.
+type Entry<T> = (Arc<T>, Arc<[String]>);
+
+/// Allocates nothing while it is empty, as it is in most accounts.
+pub(super) struct StreamTable<T>(RwLock<Option<Box<Streams<T>>>>);
+
+/// `by_subject` has exactly the subjects of `by_name`. They are valid, so changing it cannot fail.
+struct Streams<T> {
+    by_name: HashMap<Arc<str>, Entry<T>>,
+    by_subject: GenericSublist<Arc<str>>,
+}
+
+impl<T> Default for StreamTable<T> {
+    fn default() -> Self {
+        StreamTable(RwLock::new(None))
+    }
+}
+
+impl<T> StreamTable<T> {
+    pub fn is_empty(&self) -> bool {
+        self.0.read().is_none()
+    }
+
+    pub fn get(&self, name: &str) -> Option<Entry<T>> {
+        self.0.read().as_ref()?.by_name.get(name).cloned()
+    }
+
+    /// The value of the stream that stores this subject.
+    pub fn of_subject(&self, subject: &[u8]) -> Option<Arc<T>> {
+        let streams = self.0.read();
+        let streams = streams.as_ref()?;
+        let mut found = None;
+        streams.by_subject.match_subject(subject, |name| found = streams.by_name.get(name));
+        found.map(|(value, _)| value.clone())
+    }
+
+    /// Adds or replaces a stream.
+    pub fn insert(&self, name: &str, subjects: &Arc<[String]>, value: Arc<T>) {
+        let mut all = self.0.write();
+        let empty = || Streams { by_name: HashMap::new(), by_subject: GenericSublist::new() };
+        let streams = all.get_or_insert_with(|| Box::new(empty()));
+        streams.remove(name);
+        let name: Arc<str> = name.into();
+        for subject in subjects.iter() {
+            let _ = streams.by_subject.insert(subject.as_bytes(), name.clone());
+        }
+        streams.by_name.insert(name, (value, subjects.clone()));
+    }
+
+    pub fn remove(&self, name: &str) {
+        self.0.write().take_if(|streams| {
+            streams.remove(name);
+            streams.by_name.is_empty()
+        });
+    }
+}
+
+impl<T> Streams<T> {
+    fn remove(&mut self, name: &str) {
+        let Some((name, (_, subjects))) = self.by_name.remove_entry(name) else { return };
+        for subject in subjects.iter() {
+            let _ = self.by_subject.remove(subject.as_bytes(), &name);
+        }
+    }
+}
