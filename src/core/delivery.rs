@@ -585,6 +585,7 @@ impl Fanout {
             }
             refused = Some(first);
         }
+        let seed = self.random;
         let deliver = |sub: &'m Arc<Subscription>| match &sub.to {
             _ if refused.is_some_and(|refused| Arc::ptr_eq(refused, sub)) => false,
             Destination::Client(client) => {
@@ -611,6 +612,7 @@ impl Fanout {
             &source,
             members,
             start,
+            seed,
             |sub| member(sub, message, exports),
             deliver,
             has_plain,

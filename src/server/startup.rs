@@ -202,7 +202,7 @@ fn introduce(server: &Server, options: &Options, log: &Logger) {
     let lines = banner::head(&banner::HeadFacts {
         git: info.git_commit,
         build: info.go,
-        cluster: None,
+        cluster: Some(options.cluster.name.as_str()).filter(|name| !name.is_empty()),
         name: &info.server_name,
         node: node.as_deref(),
         id: &info.server_id,

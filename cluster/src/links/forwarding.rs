@@ -85,7 +85,7 @@ pub enum Verdict {
     Deliver,
     /// Forward to this member. The group is served.
     Choose,
-    /// Use this member if no other takes the message. The first fallback wins.
+    /// Use this member if no other takes the message.
     Fallback,
     /// A fallback that takes precedence over a route.
     BetterFallback,
@@ -159,7 +159,7 @@ impl<M> Served<M> {
 }
 
 /// Picks the receiver in a queue group, visiting each member once from `start`. `deliver` delivers to a local
-/// member and returns whether it succeeded.
+/// member and returns whether it succeeded. With a random `start` and `seed`, members of equal rank get equal shares.
 ///
 /// If a routed message finds that the local members have left, it is forwarded to another server, but not to one
 /// with plain subscriptions (`has_plain`): those already got it from the origin. The reference delivers a duplicate
@@ -169,48 +169,81 @@ pub fn serve_group<'m, M>(
     source: &Source<'_>,
     members: &'m [M],
     start: usize,
+    seed: u64,
     describe: impl Fn(&'m M) -> Target<'m>,
     mut deliver: impl FnMut(&'m M) -> bool,
     has_plain: impl Fn(&'m M) -> bool,
 ) -> Served<&'m M> {
-    let mut fallback: Option<&'m M> = None;
-    let mut last_resort: Option<(u64, &'m M)> = None;
-    let mut is_better = false;
+    let rank = |target: &Target<'_>| match validate_member(source, target) {
+        Verdict::Deliver | Verdict::Choose => Some(Rank::Preferred),
+        // Looked at below, when it is needed.
+        Verdict::Fallback if source.side == Side::Route => None,
+        Verdict::Fallback | Verdict::BetterFallback => Some(Rank::Fallback),
+        Verdict::LastResort => Some(Rank::Gateway { distance: target.distance }),
+        Verdict::Skip => None,
+    };
+    // The member behind a run of skipped slots must not inherit their share of the messages.
+    let redraw =
+        |wanted| draws(members, seed).find(|member| rank(&describe(member)) == Some(wanted));
+    let mut serve = |member, side| match side {
+        Side::Local => deliver(member).then_some(Served::Here),
+        _ => Some(Served::There(member)),
+    };
+    let mut best: Option<(Rank, usize, &'m M)> = None;
+    let mut has_redrawn = false;
     let (before, after) = members.split_at(start.min(members.len()));
-    for member in after.iter().chain(before) {
+    for (skipped, member) in after.iter().chain(before).enumerate() {
         let target = describe(member);
-        match validate_member(source, &target) {
-            Verdict::LastResort => {
-                if last_resort.is_none_or(|(distance, _)| target.distance < distance) {
-                    last_resort = Some((target.distance, member));
+        match rank(&target) {
+            Some(Rank::Preferred) => {
+                if skipped > 0
+                    && !std::mem::replace(&mut has_redrawn, true)
+                    && let Some(drawn) =
+                        redraw(Rank::Preferred).filter(|drawn| !std::ptr::eq(*drawn, member))
+                    && let Some(served) = serve(drawn, describe(drawn).side)
+                {
+                    return served;
+                }
+                if let Some(served) = serve(member, target.side) {
+                    return served;
                 }
             }
-            Verdict::Deliver => {
-                if deliver(member) {
-                    return Served::Here;
-                }
+            Some(rank) if best.is_none_or(|(best, ..)| rank < best) => {
+                best = Some((rank, skipped, member))
             }
-            Verdict::Choose => return Served::There(member),
-            // Looked at below, when it is needed.
-            Verdict::Fallback if source.side == Side::Route => {}
-            Verdict::Fallback => {
-                fallback.get_or_insert(member);
-            }
-            Verdict::BetterFallback => {
-                if !std::mem::replace(&mut is_better, true) {
-                    fallback = Some(member);
-                }
-            }
-            Verdict::Skip => {}
+            _ => {}
         }
     }
-    if fallback.is_none() && source.side == Side::Route {
-        fallback = after.iter().chain(before).find(|&member| {
-            validate_member(source, &describe(member)) == Verdict::Fallback && !has_plain(member)
-        });
-    }
-    let chosen = fallback.or(last_resort.map(|(_, member)| member));
+    let is_other_route = |member: &&'m M| {
+        validate_member(source, &describe(member)) == Verdict::Fallback && !has_plain(member)
+    };
+    let found = best.map(|(.., member)| member);
+    let chosen = match best {
+        Some((Rank::Fallback, 0, _)) => found,
+        Some((Rank::Fallback, ..)) => redraw(Rank::Fallback).or(found),
+        _ if source.side == Side::Route => {
+            after.iter().chain(before).find(is_other_route).or(found)
+        }
+        _ => found,
+    };
     chosen.map_or(Served::Nobody, Served::There)
+}
+
+/// The order in which members of a queue group are considered.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Preferred,
+    Fallback,
+    Gateway { distance: u64 },
+}
+
+/// Random slots: so many that both of two given slots are missed once in 3,000 times.
+fn draws<M>(members: &[M], mut state: u64) -> impl Iterator<Item = &M> {
+    (0..members.len().saturating_mul(4)).filter_map(move |_| {
+        // Knuth's linear congruential generator, whose high bits are the good ones.
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        members.get((((state >> 32) * members.len() as u64) >> 32) as usize)
+    })
 }
 
 #[cfg(test)]
@@ -237,7 +270,7 @@ mod tests {
         let far = |distance| Target { distance, ..to_cluster(GATEWAY, b"") };
         let (leaf, members) = (to_cluster(HUB, b"edge"), [far(7), far(3), far(5)]);
         let serve = |from: Side, members: &[Target<'static>]| {
-            serve_group(&source(from, ""), members, 0, |m| *m, |_| false, |_| false).map(|m| *m)
+            serve_group(&source(from, ""), members, 0, 0, |m| *m, |_| false, |_| false).map(|m| *m)
         };
         assert_eq!(serve(LOCAL, &members), Served::There(far(3)));
         assert_eq!(serve(LOCAL, &[far(1), leaf]), Served::There(leaf));
@@ -304,19 +337,20 @@ mod tests {
         let route = to_cluster(ROUTE, b"");
         let local = to_cluster(LOCAL, b"");
         let serve = |from: Side, members: &[Target<'static>], start, works: bool| {
-            serve_group(&source(from, ""), members, start, |m| *m, |_| works, |_| false)
+            serve_group(&source(from, ""), members, start, 0, |m| *m, |_| works, |_| false)
                 .map(|m| m.side)
         };
         assert_eq!(serve(ROUTE, &[route, leaf, local], 0, true), Served::Here);
         assert_eq!(serve(ROUTE, &[route, leaf, local], 0, false), Served::There(HUB));
         assert_eq!(serve(ROUTE, &[leaf, route], 0, false), Served::There(HUB));
-        assert_eq!(serve(LOCAL, &[leaf, route, local], 0, true), Served::There(ROUTE));
+        assert_eq!(serve(LOCAL, &[leaf, route], 0, true), Served::There(ROUTE));
+        assert_eq!(serve(LOCAL, &[leaf, route, local], 1, true), Served::There(ROUTE));
         assert_eq!(serve(LOCAL, &[leaf, route, local], 2, true), Served::Here);
         assert_eq!(serve(LOCAL, &[leaf, local], 1, false), Served::There(HUB));
         assert_eq!(serve(LOCAL, &[], 0, false), Served::Nobody);
         assert_eq!(serve(ROUTE, &[route], 0, false), Served::There(ROUTE));
         let alone = [route];
-        let doubled = serve_group(&source(ROUTE, ""), &alone, 0, |m| *m, |_| false, |_| true);
+        let doubled = serve_group(&source(ROUTE, ""), &alone, 0, 0, |m| *m, |_| false, |_| true);
         assert_eq!(doubled, Served::Nobody);
     }
 }

@@ -3,6 +3,7 @@
 //! The driver reads an account's changes from its `sublist::tally`, and stores there whether the peer knows of each
 //! subscription, as these methods return it.
 
+use super::leafnodes::UNNAMED_ORIGIN;
 use super::permissions::Permissions;
 use super::routes::{Place, Registration};
 use parser::link::encode::InterestLine;
@@ -22,7 +23,14 @@ pub struct Subscribed<'a> {
 /// Subject, and queue group behind a blank.
 type Key = Box<[u8]>;
 
-#[derive(Debug, Default)]
+fn key(what: &Subscribed<'_>) -> Key {
+    match what.queue {
+        None => what.subject.into(),
+        Some(queue) => [what.subject, b" ", queue].concat().into(),
+    }
+}
+
+#[derive(Clone, Debug, Default)]
 struct One {
     /// The number of origins with this interest.
     parts: u32,
@@ -31,7 +39,7 @@ struct One {
 }
 
 /// The interest sent to a peer that does not distinguish origins: subscriptions that differ only in origin are merged.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Merged {
     told: HashMap<Key, One>,
     /// What each origin adds to a queue group.
@@ -63,10 +71,7 @@ impl Merged {
         if count == 0 && !known {
             return InterestUpdate::None;
         }
-        let key: Key = match what.queue {
-            None => what.subject.into(),
-            Some(queue) => [what.subject, b" ", queue].concat().into(),
-        };
+        let key = key(what);
         let before = if what.queue.is_some() {
             let place = (key.clone(), what.origin.into());
             if count == 0 { self.weights.remove(&place) } else { self.weights.insert(place, count) }
@@ -100,6 +105,9 @@ pub struct RouteInterestEncoder {
     names_account: bool,
     takes_origins: bool,
     takes_origins_at_the_end: bool,
+    /// For a peer before 2.15, by account: it takes the interest of some leafnodes for this server's
+    /// own, so the end of either must not withdraw the other.
+    merged: Option<HashMap<String, Merged>>,
     permissions: Permissions,
 }
 
@@ -111,6 +119,7 @@ impl RouteInterestEncoder {
             names_account: !matches!(registration.place, Place::Account(_)),
             takes_origins: registration.takes_origins,
             takes_origins_at_the_end: registration.takes_origins_at_the_end,
+            merged: (!registration.takes_unnamed_origin).then(HashMap::new),
             permissions,
         }
     }
@@ -120,36 +129,82 @@ impl RouteInterestEncoder {
         self.permissions = permissions;
     }
 
-    /// Appends the interest update, if any, for the new `count` of `what`. Returns whether the peer now knows of
-    /// this interest.
-    pub fn notify(
-        &self,
+    /// Forgets what was sent for an earlier account of that name.
+    pub fn begin(&mut self, account: &str) {
+        if let Some(accounts) = &mut self.merged {
+            accounts.remove(account);
+        }
+    }
+
+    /// Like [`RouteInterestEncoder::notify`], but also sends interest that the peer was sent before.
+    pub fn repeat(
+        &mut self,
         out: &mut Vec<u8>,
         account: &str,
         what: &Subscribed<'_>,
         count: u32,
         known: bool,
     ) -> bool {
-        let leaf = self.takes_origins && !what.origin.is_empty();
-        let mut line = InterestLine {
-            origin: if leaf { what.origin } else { b"" },
+        let start = out.len();
+        let knows = self.notify(out, account, what, count, known);
+        if knows && out.len() == start {
+            let line = self.line(account, what);
+            let merged = self.merged(account, &line).and_then(|merged| merged.told.get(&key(what)));
+            line.subscribe(out, !line.origin.is_empty(), merged.map_or(count, |one| one.weight));
+        }
+        knows
+    }
+
+    /// Appends the interest update, if any, for the new `count` of `what`. Returns whether the peer now knows of
+    /// this interest.
+    pub fn notify(
+        &mut self,
+        out: &mut Vec<u8>,
+        account: &str,
+        what: &Subscribed<'_>,
+        count: u32,
+        known: bool,
+    ) -> bool {
+        let mut line = self.line(account, what);
+        let leaf = !line.origin.is_empty();
+        let count = if self.permissions.imports(what.subject) { count } else { 0 };
+        let update = match (self.merged(account, &line), count, known) {
+            (Some(merged), ..) => merged.change(what, count, known),
+            (None, 0, true) => InterestUpdate::Ends,
+            (None, 1.., false) => InterestUpdate::Begins(count),
+            (None, 1.., true) if what.queue.is_some() => InterestUpdate::Weighs(count),
+            (None, ..) => InterestUpdate::None,
+        };
+        match update {
+            InterestUpdate::None => {}
+            InterestUpdate::Begins(weight) | InterestUpdate::Weighs(weight) => {
+                line.subscribe(out, leaf, weight)
+            }
+            InterestUpdate::Ends => {
+                if !self.takes_origins_at_the_end {
+                    line.origin = b"";
+                }
+                line.unsubscribe(out, leaf);
+            }
+        }
+        count > 0
+    }
+
+    fn line<'a>(&self, account: &'a str, what: &Subscribed<'a>) -> InterestLine<'a> {
+        let knows_origin =
+            self.takes_origins && (self.merged.is_none() || what.origin != UNNAMED_ORIGIN);
+        InterestLine {
+            origin: if knows_origin { what.origin } else { b"" },
             account: if self.names_account { account.as_bytes() } else { b"" },
             subject: what.subject,
             queue: what.queue,
-        };
-        if count > 0 && self.permissions.imports(what.subject) {
-            if !known || what.queue.is_some() {
-                line.subscribe(out, leaf, count);
-            }
-            return true;
         }
-        if known {
-            if !self.takes_origins_at_the_end {
-                line.origin = b"";
-            }
-            line.unsubscribe(out, leaf);
-        }
-        false
+    }
+
+    /// Where the origins that share this line are added up, if several can.
+    fn merged(&mut self, account: &str, line: &InterestLine<'_>) -> Option<&mut Merged> {
+        let accounts = self.merged.as_mut().filter(|_| line.origin.is_empty())?;
+        Some(accounts.entry(account.to_owned()).or_default())
     }
 }
 
@@ -166,7 +221,7 @@ mod tests {
         known: bool,
     ) -> (String, bool) {
         let mut out = Vec::new();
-        let knows = encoder.notify(&mut out, "A", &what, count, known);
+        let knows = encoder.clone().notify(&mut out, "A", &what, count, known);
         (String::from_utf8(out).expect("text").replace("\r\n", ";"), knows)
     }
 
@@ -176,6 +231,7 @@ mod tests {
             names_account: true,
             takes_origins: true,
             takes_origins_at_the_end: true,
+            merged: None,
             permissions: Permissions::default(),
         };
         let for_one = RouteInterestEncoder { names_account: false, ..all.clone() };

@@ -287,8 +287,8 @@ json_message! {
         lnoc: bool = "lnoc" if set,
         /// It understands `LS-` with the name of a leaf cluster.
         lnocu: bool = "lnocu" if set,
-/// It knows `_` as the origin of leafnodes without a cluster name (2.15).
-ln: bool = "ln" if set,
+        /// It knows `_` as the origin of leafnodes without a cluster name. Implies both of the above.
+        ln: bool = "ln" if set,
         /// It answers a CONNECT with an INFO.
         info_on_connect: bool = "info_on_connect" if set,
         /// The number of connections that it wants to each server of the cluster.

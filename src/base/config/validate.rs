@@ -431,6 +431,11 @@ fn cluster(options: &mut Options) -> Result<(), String> {
         }
         cluster.name.clone_from(gateway);
     }
+    // A leafnode outside of a cluster sends its server name as that of its cluster.
+    let is_single_leafnode =
+        cluster.name.is_empty() && !cluster.port.is_set() && !options.leafnode.remotes.is_empty();
+    let name = if is_single_leafnode { &options.server_name } else { &cluster.name };
+    ::cluster::links::leafnodes::check_not_reserved(name)?;
     if cluster.pinned_accounts.is_empty() {
         return Ok(());
     }

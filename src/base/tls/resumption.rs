@@ -30,6 +30,7 @@ pub struct VerifiedTickets {
 impl VerifiedTickets {
     fn is_good(&self, session: &[u8], now: UnixTime) -> bool {
         let certificates = client_certificates(session);
+        // With `verify: optional`, a client without a certificate makes a full handshake each time.
         let Some((own, others)) = certificates.split_first() else { return false };
         let verified = self.verifier.verify_client_cert(own, others, now);
         if verified.is_err() {

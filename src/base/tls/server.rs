@@ -151,6 +151,9 @@ impl ServerTls {
                     // withhold a certificate from another issuer, and the log would not say what is wrong with it.
                     verifier = verifier.clear_root_hint_subjects();
                 }
+                if !options.verify {
+                    verifier = verifier.allow_unauthenticated();
+                }
                 let verifier = verifier.build().map_err(|e| format!("tls: {e}"))?;
                 let trusted = certificates::trusted(options.ca.as_deref());
                 let status = verified.map(|options_of_peer| StatusCheck {
@@ -178,8 +181,9 @@ impl ServerTls {
             config.ignore_client_order = true;
             Ok(Arc::new(config))
         };
-        let config = build(options.verify)?;
-        let unverified = if options.verify { build(false)? } else { config.clone() };
+        let config = build(options.requests_certificates())?;
+        let unverified =
+            if options.requests_certificates() { build(false)? } else { config.clone() };
         Ok(ServerTls {
             config,
             unverified,

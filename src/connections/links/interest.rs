@@ -9,12 +9,13 @@
 //! ([`Egress::raise_fence`]), and [`InterestSender::notify`] releases their messages after the interest. Messages pass
 //! between two batches only after they have waited for [`MAX_HELD_ROUNDS`] of them.
 
-use super::state::TIMER_SEND_INTEREST;
+use super::state::{LinkState, TIMER_SEND_INTEREST};
 use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::account::Account;
 use crate::core::account::interest::Follower;
-use crate::core::peers::LinkLimits;
+use crate::core::delivery::Kind;
+use crate::core::peers::{LinkLimits, LinkLog};
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
@@ -82,6 +83,9 @@ impl ChangedAccounts {
 pub struct InterestSender {
     changed: Arc<ChangedAccounts>,
     limits: LinkLimits,
+    log: LinkLog,
+    /// Gateways are sent no weights.
+    sends_weights: bool,
     followed: HashMap<u32, (Arc<Account>, Follower)>,
     /// Accounts that were not read to the end.
     unread: Vec<u32>,
@@ -95,16 +99,15 @@ pub struct InterestSender {
 
 impl InterestSender {
     /// Creates the state of a connection that follows no account yet.
-    pub fn new(
-        server: &Arc<ServerConnections>,
-        reactor: usize,
-        egress: Arc<Egress>,
-    ) -> InterestSender {
+    pub fn new(link: &LinkState, egress: Arc<Egress>) -> InterestSender {
+        let (server, reactor) = (&link.server, link.reactor);
         let changed =
             ChangedAccounts { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         InterestSender {
             changed: Arc::new(changed),
             limits: LinkLimits::new(server),
+            log: link.log.clone(),
+            sends_weights: link.kind() != Kind::Gateway,
             followed: HashMap::new(),
             unread: Vec::new(),
             repeated: HashSet::new(),
@@ -207,7 +210,8 @@ impl InterestSender {
                     if !self.limits.accepts_interest(&account.name, &line) {
                         return false;
                     }
-                    let (start, twice) = (out.len(), is_update && is_new_group(&change));
+                    let (start, twice) =
+                        (out.len(), self.sends_weights && is_update && is_new_group(&change));
                     let is_known = say(&mut out, account, change, again);
                     if twice {
                         out.extend_from_within(start..);
@@ -224,6 +228,7 @@ impl InterestSender {
             }
             self.unread.pop();
         }
+        self.log.sent(&out);
         if !self.unread.is_empty() && self.held_rounds < MAX_HELD_ROUNDS {
             // The connection's own output is not fenced.
             self.held_rounds += 1;

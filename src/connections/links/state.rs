@@ -4,16 +4,16 @@ use super::s2::{Compression, InputBudget};
 use super::tls::LinkTls;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::listen::WriteTimeout;
-use crate::base::logging::{About, ConnectionKind, ConnectionLabel, Level};
+use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
 use crate::base::process::errno::error_text;
 use crate::base::tls::TlsState;
 use crate::base::tls::failure::Failure;
 use crate::connections::server::ServerConnections;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::password::Check;
-use crate::core::delivery::Kind;
-use crate::core::peers::compression;
+use crate::core::delivery::{Fanout, Kind};
 use crate::core::peers::link::Link;
+use crate::core::peers::{LinkLog, compression};
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
@@ -43,27 +43,46 @@ pub const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// Accumulates the traffic of one account during a read, to avoid updating shared counters for each message.
 #[derive(Default)]
-pub struct AccountTraffic(Option<(Arc<Account>, TrafficBatch)>);
+pub struct AccountTraffic {
+    account: Option<(Arc<Account>, TrafficBatch)>,
+    /// Deliveries to clients of all accounts.
+    delivered: TrafficBatch,
+}
 
 impl AccountTraffic {
-    /// Counts a message of `bytes` bytes.
+    /// Counts a message of `bytes` bytes. Call it before the delivery, which counts for that account too.
     #[inline]
-    pub fn add(&mut self, account: &Arc<Account>, kind: Kind, bytes: usize) {
-        if !self.0.as_ref().is_some_and(|(last, _)| Arc::ptr_eq(last, account)) {
-            self.settle(kind);
-            self.0 = Some((account.clone(), TrafficBatch::default()));
+    pub fn add(
+        &mut self,
+        fanout: &mut Fanout,
+        link: &LinkState,
+        account: &Arc<Account>,
+        bytes: usize,
+    ) {
+        if !self.account.as_ref().is_some_and(|(last, _)| Arc::ptr_eq(last, account)) {
+            self.settle_account(fanout, link);
+            self.account = Some((account.clone(), TrafficBatch::default()));
         }
-        if let Some((_, batch)) = &mut self.0 {
+        if let Some((_, batch)) = &mut self.account {
             batch.in_messages += 1;
             batch.in_bytes += bytes as i64;
         }
     }
 
-    /// Adds the accumulated traffic to the account's counters. Called when the read ends or the account changes.
-    pub fn settle(&mut self, kind: Kind) {
-        if let Some((account, batch)) = self.0.take() {
+    /// Adds the accumulated traffic to the shared counters, at the end of a read.
+    pub fn settle(&mut self, fanout: &mut Fanout, link: &LinkState) {
+        self.settle_account(fanout, link);
+        link.server.stats.client_traffic.add(&std::mem::take(&mut self.delivered));
+    }
+
+    fn settle_account(&mut self, fanout: &mut Fanout, link: &LinkState) {
+        if let Some((account, mut batch)) = self.account.take() {
+            account.link_traffic.of(link.kind).add(&batch);
+            let (delivered, elsewhere) = fanout.take_traffic();
+            batch.add(&delivered);
             account.traffic.add(&batch);
-            account.link_traffic.of(kind).add(&batch);
+            self.delivered.add(&delivered);
+            self.delivered.add(&elsewhere);
         }
     }
 }
@@ -87,7 +106,10 @@ pub struct LinkState {
     /// The other end of the socket.
     pub peer: SocketAddr,
     kind: Kind,
-    label: ConnectionLabel,
+    /// Its lines in the log.
+    pub log: LinkLog,
+    /// The host and port that were dialed, as the configuration or a peer names them.
+    pub host: Option<String>,
     heart: Heartbeat,
     /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
     started: Instant,
@@ -95,6 +117,8 @@ pub struct LinkState {
     limiter: Duration,
     auto: Option<AutoLevel>,
     is_websocket: bool,
+    /// A write deadline has passed, and the peer has not caught up since.
+    is_slow: bool,
     /// The level of compression, if there is any.
     pub level: Option<compression::Level>,
     /// What may be decompressed until the link is registered.
@@ -151,17 +175,19 @@ impl LinkState {
         let share = server.random_below(1000) as f64 / 1000.0;
         let max = u32::try_from(max).unwrap_or(0);
         LinkState {
+            log: LinkLog::new(server.core().clone(), ConnectionLabel::new(named, peer, None, id)),
             server,
             reactor,
             id,
             peer,
             kind,
-            label: ConnectionLabel::new(named, peer, None, id),
+            host: None,
             heart: Heartbeat::new(interval, max, share, Duration::ZERO),
             started: Instant::now(),
             limiter: interval.saturating_mul(max.saturating_add(1)),
             auto: None,
             is_websocket: false,
+            is_slow: false,
             level: None,
             input_budget: InputBudget::unlimited(),
             pinged_busy: false,
@@ -175,7 +201,8 @@ impl LinkState {
     /// Marks the connection as a leafnode over WebSocket.
     pub fn is_over_websocket(&mut self) {
         self.is_websocket = true;
-        self.label = ConnectionLabel::new(ConnectionKind::LeafWebSocket, self.peer, None, self.id);
+        let label = ConnectionLabel::new(ConnectionKind::LeafWebSocket, self.peer, None, self.id);
+        self.log = LinkLog::new(self.server.core().clone(), label);
     }
 
     /// The kind of connection.
@@ -203,10 +230,26 @@ impl LinkState {
 
     /// Writes a line about the connection to the log.
     pub fn log(&self, level: Level, message: fmt::Arguments<'_>) {
-        let about = About { ..self.label.about() };
-        if level != Level::Debug || self.server.log.debug_enabled() {
-            self.server.log.about(level, &about, format_args!("{} - {message}", self.label));
-        }
+        self.log.write(level, message);
+    }
+
+    /// Logs that the connection was created, with the host if it was dialed.
+    pub fn log_created(&self, message: fmt::Arguments<'_>) {
+        let host = self.host.as_ref().map(|host| format!(" ({host})")).unwrap_or_default();
+        self.log(Level::Notice, format_args!("{message}{host}"));
+    }
+
+    /// Sends and traces control lines.
+    pub fn send(&self, io: &mut Io<'_>, lines: &[u8]) {
+        self.log.sent(lines);
+        io.reply().extend_from_slice(lines);
+    }
+
+    /// Sends and traces an `-ERR`.
+    pub fn send_error(&self, io: &mut Io<'_>, text: &str) {
+        let mut line = Vec::new();
+        encode::error_line(&mut line, text.as_bytes());
+        self.send(io, &line);
     }
 
     // ---- TLS ----
@@ -297,7 +340,7 @@ impl LinkState {
         } else {
             ("Stale Connection", ClosedState::StaleConnection)
         };
-        encode::error_line(io.reply(), text.as_bytes());
+        self.send_error(io, text);
         self.close(io, reason);
     }
 
@@ -346,7 +389,7 @@ impl LinkState {
     pub fn ping(&mut self, io: &mut Io<'_>) {
         self.heart.pinged(self.started.elapsed());
         self.pinged_busy = io.egress().pending_bytes() > 0;
-        io.reply().extend_from_slice(encode::PING);
+        self.send(io, encode::PING);
     }
 
     /// Handles the ping timer: sends a PING if one is due, or closes a stale connection.
@@ -357,12 +400,12 @@ impl LinkState {
             Beat::Ping => {
                 self.log(Level::Debug, format_args!("{title} Ping Timer"));
                 self.pinged_busy = io.egress().pending_bytes() > 0;
-                io.reply().extend_from_slice(encode::PING);
+                self.send(io, encode::PING);
             }
             Beat::Stale => {
                 self.server.stats.stale_connections.count(self.kind);
                 self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
-                encode::error_line(io.reply(), b"Stale Connection");
+                self.send_error(io, "Stale Connection");
                 return self.close(io, ClosedState::StaleConnection);
             }
         }
@@ -427,7 +470,7 @@ impl LinkState {
     /// Reports a parse error and closes the connection.
     pub fn parse_failed(&mut self, io: &mut Io<'_>, error: &ParseError) {
         if let Some(text) = error.wire_error() {
-            encode::error_line(io.reply(), text.as_bytes());
+            self.send_error(io, text);
         }
         self.log(Level::Error, format_args!("{error}"));
         let reason = match error {
@@ -450,7 +493,7 @@ impl LinkState {
     /// Logs an error, sends it to the peer and closes the connection.
     pub fn refuse(&mut self, io: &mut Io<'_>, text: &str, reason: ClosedState) {
         self.log(Level::Error, format_args!("{text}"));
-        encode::error_line(io.reply(), text.as_bytes());
+        self.send_error(io, text);
         self.close(io, reason);
     }
 
@@ -462,17 +505,22 @@ impl LinkState {
 
     /// Logs a slow consumer whose write deadline passed, and decides whether to retry or close.
     pub fn write_deadline(
-        &self,
+        &mut self,
         bytes: usize,
         chunks: usize,
         progress: bool,
         configured: WriteTimeout,
     ) -> DeadlineAction {
-        self.server.stats.slow_consumers.count(self.kind);
+        let state = if std::mem::replace(&mut self.is_slow, true) {
+            "State"
+        } else {
+            self.server.stats.slow_consumers.count(self.kind);
+            "Detected"
+        };
         self.log(
             Level::Notice,
             format_args!(
-                "Slow Consumer Detected: WriteDeadline exceeded with {chunks} chunks of {bytes} \
+                "Slow Consumer {state}: WriteDeadline exceeded with {chunks} chunks of {bytes} \
                  total bytes."
             ),
         );
@@ -481,7 +529,8 @@ impl LinkState {
     }
 
     /// Logs that a slow consumer has caught up.
-    pub fn recovered(&self, recovery: Recovery) {
+    pub fn recovered(&mut self, recovery: Recovery) {
+        self.is_slow = false;
         let Recovery { took_ms, chunks, bytes } = recovery;
         let (seconds, rest) = (took_ms / 1000, took_ms % 1000);
         self.log(
@@ -516,7 +565,11 @@ impl LinkState {
         self.server.hash_pool.forget(self.peer.ip(), self.id);
         let link = self.link.take();
         let name = link.as_ref().map_or("", |link| &link.shown.server_name);
-        let remote = if name.is_empty() { String::new() } else { format!(" - Remote: {name}") };
+        let remote = match (name, &self.host) {
+            ("", _) => String::new(),
+            (_, None) => format!(" - Remote: {name}"),
+            (_, Some(host)) => format!(" - Remote: {name}, Host: {host}"),
+        };
         let (title, text) = (self.title(), reason.text());
         self.log(Level::Notice, format_args!("{title} connection closed: {text}{remote}"));
         if let Some(link) = link {

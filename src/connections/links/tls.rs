@@ -108,6 +108,13 @@ impl LinkTls {
         Ok(LinkTls { server: accepting.server, ..connecting })
     }
 
+    /// Keeps the host name of an earlier configuration if this one has none, so that discovered
+    /// servers can still be verified.
+    #[must_use]
+    pub fn following(self, earlier: Option<Arc<LinkTls>>) -> LinkTls {
+        LinkTls { name: self.name.or_else(|| earlier?.name.clone()), ..self }
+    }
+
     /// The configuration of the accepting side.
     pub fn accepts(&self) -> Option<Arc<ServerTls>> {
         self.server.clone()

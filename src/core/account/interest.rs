@@ -9,11 +9,11 @@ use super::Account;
 use crate::core::delivery::Kind;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::tally::{Change, Part, Reader, Tally};
-use ::sublist::{ScanCursor, ScanStep, Sublist, SublistError, Subscription as _};
+use ::sublist::{ScanCursor, ScanStep, Sublist, SublistError, SublistStats, Subscription as _};
 use parking_lot::Mutex;
 use slab::Slab;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The maximum number of subscriptions that are counted while the interest lock is held once: about a millisecond of work.
 const COUNT_STEP: usize = 4096;
@@ -32,6 +32,9 @@ pub(super) struct Interest {
     /// Set by the first follower and never cleared; subscriptions are counted from then on.
     is_followed: AtomicBool,
     state: Mutex<State>,
+    /// Subscriptions that gateways have added and removed. Each is removed once, by its connection.
+    gateway_inserts: AtomicU64,
+    gateway_removes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -111,6 +114,13 @@ fn part(subscription: &Subscription) -> Option<Part> {
     }
 }
 
+/// Counts the subscriptions of one connection, if that is a gateway.
+fn count_of_gateway(counter: &AtomicU64, subscriptions: &[Arc<Subscription>]) {
+    if subscriptions.first().and_then(|s| s.link()).is_some_and(|link| link.kind == Kind::Gateway) {
+        counter.fetch_add(subscriptions.len() as u64, Ordering::Relaxed);
+    }
+}
+
 impl Interest {
     /// Counts these subscriptions, or uncounts them if `ended`, and wakes the idle followers.
     fn changed<'a>(
@@ -140,6 +150,24 @@ impl Account {
         &self.sublist
     }
 
+    /// The number of subscriptions that monitoring shows. As in the reference, the interest of other
+    /// clusters counts only in `/gatewayz`.
+    pub fn subscription_count(&self) -> u64 {
+        let removes = self.interest.gateway_removes.load(Ordering::Relaxed);
+        (self.sublist.count() + removes)
+            .saturating_sub(self.interest.gateway_inserts.load(Ordering::Relaxed))
+    }
+
+    /// The statistics of the sublist, counted like [`Account::subscription_count`].
+    pub fn subscription_stats(&self) -> SublistStats {
+        let less = |all: u64, of: &AtomicU64| all.saturating_sub(of.load(Ordering::Relaxed));
+        let mut stats = self.sublist.stats();
+        stats.num_subscriptions = u32::try_from(self.subscription_count()).unwrap_or(u32::MAX);
+        stats.num_inserts = less(stats.num_inserts, &self.interest.gateway_inserts);
+        stats.num_removes = less(stats.num_removes, &self.interest.gateway_removes);
+        stats
+    }
+
     /// Adds a subscription.
     ///
     /// # Errors
@@ -156,6 +184,7 @@ impl Account {
     /// Adds many subscriptions. Returns the indices of those that were refused, in ascending order.
     pub fn subscribe_many(&self, subscriptions: &[Arc<Subscription>]) -> Vec<usize> {
         let refused = self.sublist.insert_batch(subscriptions);
+        count_of_gateway(&self.interest.gateway_inserts, subscriptions);
         let is_of_leafnode = |s: &Arc<Subscription>| s.link().is_some_and(|l| l.kind == Kind::Leaf);
         if subscriptions.first().is_some_and(is_of_leafnode) {
             self.gateway_replies.record_subscription();
@@ -194,6 +223,7 @@ impl Account {
     /// Removes a subscription. It may have been removed already.
     pub fn unsubscribe(&self, subscription: &Arc<Subscription>) {
         let _ = self.sublist.remove(subscription);
+        count_of_gateway(&self.interest.gateway_removes, std::slice::from_ref(subscription));
         self.interest.changed([subscription], true);
         self.interest_ended(subscription.subject());
     }
@@ -201,6 +231,7 @@ impl Account {
     /// Removes many subscriptions, of which some may have been removed already.
     pub fn unsubscribe_many(&self, subscriptions: &[Arc<Subscription>]) {
         let _ = self.sublist.remove_batch(subscriptions);
+        count_of_gateway(&self.interest.gateway_removes, subscriptions);
         subscriptions.chunks(COUNT_STEP).for_each(|some| self.interest.changed(some, true));
         for subscription in subscriptions {
             self.interest_ended(subscription.subject());

@@ -147,11 +147,17 @@ fn maps(tls: &Option<TlsOptions>) -> bool {
     tls.as_ref().is_some_and(|tls| tls.verify_and_map)
 }
 
+/// The warning for a CONNECT that names a user although a certificate decides.
+pub fn ignored_user_warning(sent: &str) -> Option<String> {
+    let text = "found in connect proto, but user required from cert";
+    (!sent.is_empty()).then(|| format!("User {} {text}", quote(sent)))
+}
+
 /// The kinds of connections for which a certificate can name one of the server's users.
 fn certified_kinds(o: &Options) -> Vec<ConnectionType> {
     let (websocket, leaf) = (&o.websocket, &o.leafnode);
-    let websocket_verifies =
-        websocket.port.is_set() && websocket.tls.as_ref().is_some_and(|tls| tls.verify);
+    let websocket_verifies = websocket.port.is_set()
+        && websocket.tls.as_ref().is_some_and(|tls| tls.requests_certificates());
     let mqtt = o.mqtt.port.is_set() && maps(&o.mqtt.tls);
     let has_own_users =
         !(leaf.username.is_empty() && leaf.nkey.is_empty() && leaf.users.is_empty());
@@ -648,11 +654,7 @@ impl Authenticator {
             };
             return Decision::Denied(Denial::because(text));
         };
-        if !attempt.options.user.is_empty() {
-            let sent = quote(&attempt.options.user);
-            attempt.warning =
-                Some(format!("User {sent} found in connect proto, but user required from cert"));
-        }
+        attempt.warning = ignored_user_warning(&attempt.options.user);
         attempt.options.user.clone_from(&user.name);
         self.decide_user(attempt, trusted)
     }

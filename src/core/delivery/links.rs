@@ -194,8 +194,9 @@ impl Fanout {
         any
     }
 
+    /// Sends the message on one connection, for these queue groups, and counts it. Returns whether it was sent.
     #[inline]
-    fn forward_to(
+    pub fn forward_to(
         &mut self,
         stager: &mut Stager,
         account: &Account,

@@ -7,7 +7,7 @@ use crate::core::account::Account;
 use crate::core::auth::delivery_filter;
 use crate::core::delivery::OwnedMessage;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
-use crate::core::peers::{ClientShared, LinkLimits};
+use crate::core::peers::{ClientShared, LinkLimits, LinkLog};
 use cluster::links::forwarding::Side;
 use eventloop::{Egress, Stager};
 use parking_lot::Mutex;
@@ -143,6 +143,8 @@ pub struct Link {
     pub filter: Filter,
     /// The lines and payloads that the peer accepts.
     pub limits: LinkLimits,
+    /// For protocol traces.
+    pub log: LinkLog,
     /// The hash that identifies the route's server, or the gateway's cluster, in `_GR_.` subjects.
     pub name_hash: String,
     /// The routing prefix for reply subjects whose interest the other cluster may not know yet; gateways only.
@@ -300,6 +302,10 @@ impl Link {
             size,
         };
         let checked = self.limits.check_message(&account.name, &line)?;
+        if self.log.traces() {
+            let payload = message.payload_crlf.get(skip..message.len()).unwrap_or_default();
+            self.log.sent_message(checked, payload, line.header_len);
+        }
         stager.keep_behind_fence(&self.egress);
         let (stage, pool) = stager.stage(&self.egress);
         stage.count(size);

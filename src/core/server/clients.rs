@@ -43,8 +43,15 @@ impl ServerCore {
     }
 
     /// Adds a closed leafnode connection to the list of closed connections.
-    pub fn leafnode_closed(&self, leafnode: &Arc<ClientShared>, reason: ClosedState) {
-        self.closed.lock().push(ClosedClient::new(leafnode, reason, &[]));
+    pub fn leafnode_closed(
+        &self,
+        leafnode: &Arc<ClientShared>,
+        reason: ClosedState,
+        subscriptions: usize,
+    ) {
+        let mut closed = ClosedClient::new(leafnode, reason, &[]);
+        closed.subscription_count = subscriptions;
+        self.closed.lock().push(closed);
     }
 
     /// The open client connections, by id. They are taken a few at a time, so that a connection

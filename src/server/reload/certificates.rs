@@ -1,7 +1,7 @@
 //! Reloads certificates as soon as their files change. Unlike with the reference, renewing them needs no
 //! configuration reload.
 
-use super::{made_http_tls, made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
+use super::{LinksTls, made_http_tls, made_mqtt_tls, made_websocket_tls, make_tls, restart_ocsp};
 use crate::base::config::environment::ProcessEnvironment;
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::TlsOptions;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// nanoseconds. `None` if the file is missing.
 type Stamp = Option<(u64, u64, u64, i64, i64)>;
 
-/// Watches the files of the client-facing `tls {}` blocks.
+/// Watches the files of the `tls {}` blocks of all ports and remotes.
 #[derive(Debug, Default)]
 pub struct CertificateFiles {
     seen: Vec<Stamp>,
@@ -38,10 +38,18 @@ impl CertificateFiles {
     }
 }
 
-/// The blocks whose certificates are for clients.
 fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
     [&options.tls, &options.websocket.tls, &options.mqtt.tls, &options.http_gateway.tls]
         .into_iter()
+        .flatten()
+        .chain(link_blocks(options))
+}
+
+fn link_blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
+    [&options.cluster.tls, &options.gateway.tls, &options.leafnode.tls]
+        .into_iter()
+        .chain(options.gateway.remotes.iter().map(|remote| &remote.tls))
+        .chain(options.leafnode.remotes.iter().map(|remote| &remote.tls))
         .flatten()
 }
 
@@ -62,6 +70,9 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     let mut new = Options::clone(&old);
     for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls, &mut new.http_gateway.tls]
         .into_iter()
+        .chain([&mut new.cluster.tls, &mut new.gateway.tls, &mut new.leafnode.tls])
+        .chain(new.gateway.remotes.iter_mut().map(|remote| &mut remote.tls))
+        .chain(new.leafnode.remotes.iter_mut().map(|remote| &mut remote.tls))
         .flatten()
     {
         tls.read_files(&ProcessEnvironment)?;
@@ -77,6 +88,8 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     let websocket_tls = made_websocket_tls(server, &old, &new)?;
     let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
     let http_tls = made_http_tls(server, &old, &new)?;
+    let links_changed = link_blocks(&old).ne(link_blocks(&new));
+    let links_tls = links_changed.then(|| LinksTls::new(server, &new)).transpose()?;
     let before = server.all_tls();
     server.replace(Replacement {
         options: Arc::new(new),
@@ -86,6 +99,9 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
         http_tls,
         authenticator: server.authenticator(),
     });
+    if let Some(tls) = links_tls {
+        tls.apply(server, &server.options());
+    }
     restart_ocsp(server, &before);
     Ok(true)
 }

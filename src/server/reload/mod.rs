@@ -71,16 +71,9 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     };
     let tls = made_tls(server, &old, &new, &changes)?;
     let websocket_tls = made_websocket_tls(server, &old, &new)?;
-    let cluster_tls = match (server.cluster(), &new.cluster.tls) {
-        (Some(_), Some(tls)) => {
-            Some(Arc::new(LinkTls::new(server, "Router", tls, &new, &new.routes)?))
-        }
-        _ => None,
-    };
     let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
     let http_tls = made_http_tls(server, &old, &new)?;
-    let gateway_tls = server.gateways().map(|_| GatewayTls::new(server, &new)).transpose()?;
-    let leaf_tls = server.leafnodes().map(|_| LeafTls::new(server, &new)).transpose()?;
+    let links_tls = LinksTls::new(server, &new)?;
     let resolver = if old.account_resolver != new.account_resolver
         || old.account_resolver_tls != new.account_resolver_tls
     {
@@ -88,6 +81,9 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     } else {
         None
     };
+    if resolver.is_none() {
+        fetch_pinned_accounts(server, &old, &new)?;
+    }
     server.configure_accounts(&new)?;
     let new = Arc::new(new);
     let authenticator = {
@@ -107,18 +103,14 @@ pub fn reload(server: &Arc<Server>) -> Result<(), String> {
     for change in &changes {
         apply(server, change, &old, &new);
     }
-    if let (Some(gateways), Some(tls)) = (server.gateways(), gateway_tls) {
-        gateways.set_tls(tls);
-    }
-    if let (Some(leafnodes), Some(tls)) = (server.leafnodes(), leaf_tls) {
-        leafnodes.reconfigure(server, &new, tls);
-    } else if !new.leafnode.remotes.is_empty()
+    links_tls.apply(server, &new);
+    if server.leafnodes().is_none()
+        && !new.leafnode.remotes.is_empty()
         && let Err(error) = server.become_leafnode(&new)
     {
         server.log.errorf(format_args!("{error}"));
     }
-    if let Some(cluster) = server.cluster() {
-        cluster.reconfigure(server, &new, cluster_tls);
+    if server.cluster().is_some() {
         let insecure =
             |options: &Options| options.cluster.tls.as_ref().is_some_and(|tls| tls.insecure);
         server.warn_of_insecure_links("routes", insecure(&new) && !insecure(&old));
@@ -178,6 +170,62 @@ fn load(server: &Server) -> Result<Options, String> {
     options.apply_defaults();
     validate(&mut options, &VerifiedClaims)?;
     Ok(options)
+}
+
+/// Refuses a dedicated route for an account that the resolver does not know.
+fn fetch_pinned_accounts(server: &Server, old: &Options, new: &Options) -> Result<(), String> {
+    const MAX_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
+    let is_new = |name: &&String| {
+        !old.cluster.pinned_accounts.contains(name)
+            && !new.resolver_preload.contains_key(*name)
+            && server.account(name).is_none()
+    };
+    for name in new.cluster.pinned_accounts.iter().filter(is_new) {
+        let (done, fetched) = std::sync::mpsc::channel();
+        if server.fetch_account_then(name.clone(), Box::new(move |result| _ = done.send(result)))
+            && let Ok(Err(error)) = fetched.recv_timeout(MAX_WAIT)
+        {
+            return Err(format!(
+                "unable to add account {name:?} to the list of dedicated routes: {error}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The TLS configurations of routes, gateways and leafnodes, built before anything is changed.
+struct LinksTls {
+    cluster: Option<Arc<LinkTls>>,
+    gateways: Option<GatewayTls>,
+    leafnodes: Option<LeafTls>,
+}
+
+impl LinksTls {
+    fn new(server: &Arc<Server>, options: &Options) -> Result<LinksTls, String> {
+        let cluster = match (server.cluster(), &options.cluster.tls) {
+            (Some(cluster), Some(tls)) => {
+                let tls = LinkTls::new(server, "Router", tls, options, &options.routes)?;
+                Some(Arc::new(tls.following(cluster.tls())))
+            }
+            _ => None,
+        };
+        let gateways = server.gateways().map(|_| GatewayTls::new(server, options)).transpose()?;
+        let leafnodes = server.leafnodes().map(|_| LeafTls::new(server, options)).transpose()?;
+        Ok(LinksTls { cluster, gateways, leafnodes })
+    }
+
+    /// Reconfigures the links with these certificates and the rest of their options.
+    fn apply(self, server: &Arc<Server>, options: &Options) {
+        if let (Some(gateways), Some(tls)) = (server.gateways(), self.gateways) {
+            gateways.set_tls(tls);
+        }
+        if let (Some(leafnodes), Some(tls)) = (server.leafnodes(), self.leafnodes) {
+            leafnodes.reconfigure(server, options, tls);
+        }
+        if let Some(cluster) = server.cluster() {
+            cluster.reconfigure(server, options, self.cluster);
+        }
+    }
 }
 
 /// Restarts OCSP: stapling for new TLS configurations, and the cache of peer certificate status.

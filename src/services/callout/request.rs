@@ -88,12 +88,15 @@ fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     let options = server.options();
     // Each port has a block of its own.
     let block = match client.kind {
-        ConnectionType::Websocket | ConnectionType::MqttWs => &options.websocket.tls,
+        ConnectionType::Websocket | ConnectionType::MqttWs | ConnectionType::LeafnodeWs => {
+            &options.websocket.tls
+        }
+        ConnectionType::Leafnode => &options.leafnode.tls,
         ConnectionType::Mqtt => &options.mqtt.tls,
         ConnectionType::Http => &options.http_gateway.tls,
         _ => &options.tls,
     };
-    let verified = block.as_ref().is_some_and(|tls| tls.verify);
+    let verified = block.as_ref().is_some_and(|tls| tls.requests_certificates());
     let mut information = TlsInformation {
         version: state.version.to_owned(),
         cipher: state.cipher_suite.clone(),

@@ -316,7 +316,7 @@ pub fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, String>
 
 /// All about an account.
 pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
-    let stats = account.sublist().stats();
+    let stats = account.subscription_stats();
     let definition = account.definition();
     let trust = account.trust().unwrap_or_default();
     let claims = decode_account(&trust.token).ok();

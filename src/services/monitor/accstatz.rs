@@ -70,7 +70,7 @@ impl AccountStat {
             conns: connections,
             leafnodes,
             total_conns: connections + leafnodes,
-            num_subscriptions: u32::try_from(account.sublist().count()).unwrap_or(u32::MAX),
+            num_subscriptions: u32::try_from(account.subscription_count()).unwrap_or(u32::MAX),
             sent,
             received: data(&traffic.in_messages, &traffic.in_bytes, received),
             slow_consumers: load(&account.slow_consumers),

@@ -230,8 +230,8 @@ pub struct ConnInfo {
 
 /// The proxy that vouched for a connection.
 #[derive(Clone, Debug, Serialize)]
-struct ProxyInfo {
-    key: String,
+pub(super) struct ProxyInfo {
+    pub(super) key: String,
 }
 
 /// A certificate that the client presented.
@@ -359,9 +359,19 @@ impl Connection {
     }
 
     /// Calls `show` with its subscriptions by id, shorter ids first: they are numbers as a rule.
-    fn with_subscriptions<R>(&self, show: impl FnOnce(&[ShownSubscription<'_>]) -> R) -> R {
+    fn with_subscriptions<R>(
+        &self,
+        server: &ServerServices,
+        show: impl FnOnce(&[ShownSubscription<'_>]) -> R,
+    ) -> R {
         let open = match self {
-            Connection::Open(c) => c.look_at_subscriptions(),
+            Connection::Open(c) => match server.links.get(c.cid) {
+                Some(link) => server
+                    .account(&link.shown.account)
+                    .map(|account| super::links::told_in(&account, &link))
+                    .unwrap_or_default(),
+                None => c.look_at_subscriptions(),
+            },
             Connection::Closed(_) => Vec::new(),
         };
         let mut all: Vec<ShownSubscription<'_>> = match self {
@@ -671,10 +681,11 @@ fn describe(
             }
         };
         info.subscriptions_list_detail =
-            c.with_subscriptions(|all| all.iter().map(detail).collect());
+            c.with_subscriptions(server, |all| all.iter().map(detail).collect());
     } else if options.subscriptions {
         let subject = |s: &ShownSubscription<'_>| String::from_utf8_lossy(s.subject).into_owned();
-        info.subscriptions_list = c.with_subscriptions(|all| all.iter().map(subject).collect());
+        info.subscriptions_list =
+            c.with_subscriptions(server, |all| all.iter().map(subject).collect());
     }
     info
 }

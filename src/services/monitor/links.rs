@@ -1,5 +1,6 @@
 //! `/routez`, `/gatewayz` and `/leafz`: the connections to other servers.
 
+use super::connz::ProxyInfo;
 use super::parameters::Subscriptions;
 use super::subsz::SubDetail;
 use crate::base::config::options::auth::SubjectPermission;
@@ -289,15 +290,16 @@ impl GatewayzOptions {
 
 /// The subscriptions of one link's peer, by account.
 fn told_on(server: &ServerServices, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
-    let its = |account: Arc<Account>| {
-        let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
-            if matches!(&s.to, Destination::Link(remote) if remote.link.id == link.id) {
-                found.push(s.clone());
-            }
-        });
-        (account.name.clone(), found)
-    };
-    server.accounts().into_iter().map(its).collect()
+    server.accounts().iter().map(|account| (account.name.clone(), told_in(account, link))).collect()
+}
+
+/// The subscriptions of one link's peer in one account.
+pub(super) fn told_in(account: &Account, link: &Link) -> Vec<Arc<Subscription>> {
+    account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
+        if matches!(&s.to, Destination::Link(remote) if remote.link.id == link.id) {
+            found.push(s.clone());
+        }
+    })
 }
 
 /// A gateway connection.
@@ -347,7 +349,7 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
         let is_configured =
             |own: &Arc<Gateways>| own.with(|engine, _| engine.is_configured(&shown.cluster));
         let remote = RemoteGateway {
-            configured: gateways.is_some_and(is_configured),
+            configured: !shown.accepted && gateways.is_some_and(is_configured),
             connection: GatewayConnection {
                 cid: link.id,
                 kind: "Gateway",
@@ -401,6 +403,8 @@ struct LeafInfo {
     subscriptions_list: Vec<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
     compression: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    proxy: Option<ProxyInfo>,
 }
 
 /// The document at `/leafz`.
@@ -422,6 +426,11 @@ pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Lea
             name: shown.server_name.clone(),
             is_spoke: !link.hub,
             is_isolated: shown.isolated,
+            proxy: link
+                .peer
+                .as_ref()
+                .and_then(|peer| peer.proxy_key())
+                .map(|key| ProxyInfo { key: key.to_owned() }),
             account: shown.account.clone(),
             ip: shown.peer.ip().to_string(),
             port: shown.peer.port(),

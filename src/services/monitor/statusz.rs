@@ -214,7 +214,8 @@ fn look(server: &ServerServices, seen: &mut Seen) -> Statusz {
     let used = server.monitor.usage.look(now);
     let (_, health) = healthz(server, &HealthzOptions::default());
     let accounts = server.accounts();
-    let subscriptions = accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.sublist().count()));
+    let subscriptions =
+        accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
     let document = Statusz {
         name: options.server_name.clone(),
         id: info.server_id.clone(),

@@ -124,7 +124,7 @@ pub fn subsz(server: &ServerServices, options: &SubszOptions) -> Result<Subsz, S
         if !options.account.is_empty() && account.name != options.account {
             continue;
         }
-        stats.add(&account.sublist().stats());
+        stats.add(&account.subscription_stats());
         if !options.subscriptions {
             continue;
         }

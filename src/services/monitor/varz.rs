@@ -63,7 +63,7 @@ document! {
         let (all, clients) = totals(server);
         let now = SystemTime::now();
         let subscriptions =
-            server.accounts().iter().fold(0_u64, |n, a| n.saturating_add(a.sublist().count()));
+            server.accounts().iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
     } {
         server_id: String = info.server_id.clone(),
@@ -485,14 +485,13 @@ struct Proxy {
 }
 
 impl RemoteGateway {
-    /// The configured gateways with their currently known URLs, and the discovered ones.
+    /// The configured gateways with their currently known URLs.
     fn all(o: &Options, server: &ServerServices) -> Vec<RemoteGateway> {
         let mut all: Vec<RemoteGateway> = o.gateway.remotes.iter().map(RemoteGateway::of).collect();
         let known = server.gateways().map(|gateways| gateways.known()).unwrap_or_default();
         for (name, urls) in known {
-            match all.iter_mut().find(|remote| remote.name == name) {
-                Some(remote) => remote.urls = urls,
-                None => all.push(RemoteGateway { name, tls_timeout: 0.0, urls }),
+            if let Some(remote) = all.iter_mut().find(|remote| remote.name == name) {
+                remote.urls = urls;
             }
         }
         all

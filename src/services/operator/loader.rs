@@ -174,6 +174,9 @@ struct AccountLoader {
     subscriptions: Vec<internal::Interest>,
     /// The next expiry of each account or of one of its activations, in seconds since the epoch.
     due: BTreeMap<String, i64>,
+    /// The last JWT of each deleted account. A peer that missed the deletion still hands it out, so
+    /// only other claims bring the account back.
+    deleted: BTreeMap<String, String>,
     next_bootstrap: Option<Instant>,
     next_check: Option<Instant>,
     next_sync: Option<Instant>,
@@ -217,6 +220,7 @@ pub fn start(
             system,
             subscriptions: Vec::new(),
             due: BTreeMap::new(),
+            deleted: BTreeMap::new(),
             next_bootstrap: bootstraps.then(Instant::now),
             next_check: None,
             next_sync: None,
@@ -493,6 +497,7 @@ impl AccountLoader {
         for affected in applier.apply(&account, claims, token) {
             server.notify_account_changed(&affected);
         }
+        self.deleted.remove(&account.name);
         server.expel_over_limit(&account);
         self.watch(&account);
     }
@@ -535,10 +540,12 @@ impl AccountLoader {
     fn disable(&mut self, name: &str) {
         let Some(account) = self.server.account(name) else { return };
         self.server.log.debugf(format_args!("Disable account {name} due to remove"));
+        if let Some(trust) = account.trust() {
+            self.deleted.insert(name.to_owned(), trust.token.clone());
+        }
         let log = self.server.log.clone();
         let check = ActivationCheck { now: unix_now(), log: &log };
         let changes = self.server.account_registry().change(&account, &check, |account| {
-            // Clear the stored JWT, so that pushing the same claims again counts as a change.
             account.clear_trust();
             account.set_limits(AccountLimits {
                 max_subscriptions: 0,

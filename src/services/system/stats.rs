@@ -138,7 +138,7 @@ impl StatszMessage {
                 || in_use.with_streams.contains(&account.name)
         };
         let subscriptions =
-            accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.sublist().count()));
+            accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
         let statsz = Statsz {
             start: Time::local(server.start),
             mem: used.resident_bytes,

@@ -397,6 +397,12 @@ fn handshake_first_is_a_switch_or_a_delay() {
         ("300ms", true, 300),
     ] {
         let tls = load(&format!("tls {{ first: {written} }}")).tls.unwrap();
+        let of_hub =
+            load(&format!("leafnodes {{ tls {{ first: {written} }} }}")).leafnode.tls.unwrap();
+        assert_eq!(
+            (of_hub.handshake_first, of_hub.handshake_first_fallback),
+            (tls.handshake_first, tls.handshake_first_fallback)
+        );
         let fallback = Duration::from_millis(fallback);
         assert_eq!(
             (tls.handshake_first, tls.handshake_first_fallback),
@@ -463,7 +469,7 @@ fn tls_errors() {
     const PIN: &str = "hex-encoded sha256 of DER encoded SubjectPublicKeyInfo";
     for (inner, error) in [
         ("cert_file: 1", ":2:1: error parsing tls config, expected 'cert_file' to be filename".to_owned()),
-        ("verify: 1", ":2:1: error parsing tls config, expected 'verify' to be a boolean".to_owned()),
+        ("verify: 1", ":2:1: error parsing tls config, expected 'verify' to be a boolean or 'optional'".to_owned()),
         ("cipher_suites: []", ":2:1: error parsing tls config, 'cipher_suites' cannot be empty".to_owned()),
         ("cipher_suites: [X]", ":2:17: unrecognized cipher X".to_owned()),
         ("curve_preferences: []", ":2:1: error parsing tls config, 'curve_preferences' cannot be empty".to_owned()),
@@ -527,4 +533,78 @@ fn ocsp_and_proxies_are_read() {
         ),
         ("proxies { trusted [ {\nkey: x } ] }", ":2:1: invalid proxy key \"x\""),
     ]);
+}
+
+#[test]
+fn compression_is_read_alike_for_routes_hubs_and_remotes() {
+    use super::helpers::validated;
+    const AUTO: &str = "s2_auto 10ms 50ms 100ms";
+    let blocks = [
+        ("cluster { port: -1\n@ }", "accept", "s2_fast"),
+        ("leafnodes { port: -1\n@ }", AUTO, AUTO),
+        ("leafnodes { remotes: [{ url: 'nats://h:1'\n@ }] }", AUTO, AUTO),
+    ];
+    for (block, default, on) in blocks {
+        let read = |line: &str| {
+            validated(&block.replace('@', line)).map(|o| {
+                let own = if o.cluster.port.is_set() {
+                    &o.cluster.compression
+                } else {
+                    &o.leafnode.compression
+                };
+                let read = o.leafnode.remotes.first().map_or(own, |remote| &remote.compression);
+                read.rtt_thresholds
+                    .iter()
+                    .fold(read.mode.name().to_owned(), |all, one| format!("{all} {one}"))
+            })
+        };
+        assert_eq!(read("").as_deref(), Ok(default));
+        for (words, mode) in [
+            ("true enabled EnaBled on ON", on),
+            ("false disabled DisableD off OFF", "off"),
+            ("fast Fast s2_fast S2_Fast", "s2_fast"),
+            ("better Better s2_better S2_BETTER", "s2_better"),
+            ("best BEST s2_best S2_BEST", "s2_best"),
+            ("auto s2_auto", AUTO),
+        ] {
+            for word in words.split(' ') {
+                assert_eq!(read(&format!("compression: {word}")).as_deref(), Ok(mode), "{word}");
+            }
+        }
+        let auto = |list: &str| {
+            read(&format!(
+                "compression {{ Mode: Auto, thresholds: ['{}'] }}",
+                list.replace(' ', "', '")
+            ))
+        };
+        for list in ["1ms", "1ms 2ms 3ms 4ms", "5ms 10ms 0s 20ms", "0s 0s 0s 20ms"] {
+            assert_eq!(auto(list), Ok(format!("s2_auto {list}")));
+        }
+        assert_eq!(auto("-10ms 5ms 0s 0s").as_deref(), Ok("s2_auto 0s 5ms"));
+        for list in ["0s", "0s 0s 0s 0s"] {
+            assert!(auto(list).unwrap_err().contains("at least one"));
+        }
+    }
+}
+
+#[test]
+fn a_remote_keeps_its_websocket_proxy_and_tls_settings() {
+    let config =
+        |inner: &str| format!("leafnodes {{ remotes: [{{ urls: ['ws://h:1']\n{inner} }}] }}");
+    let remote = |inner: &str| load(&config(inner)).leafnode.remotes.remove(0);
+    for (deflates, unmasked) in [(true, true), (true, false), (false, true), (false, false)] {
+        let read = remote(&format!("ws_compression: {deflates}, ws_no_masking: {unmasked}"));
+        assert_eq!((read.websocket_compression, read.websocket_no_masking), (deflates, unmasked));
+    }
+    let block = "proxy { url: 'http://p:1', username: u, password: w, timeout: 10s }";
+    let proxy = remote(block).proxy;
+    assert_eq!(
+        (proxy.url.expose(), &*proxy.username, proxy.password.expose()),
+        ("http://p:1", "u", "w")
+    );
+    assert_eq!(proxy.timeout, SignedDuration::from_secs(10));
+    let mixed = config(block).replace("['ws", "['nats://h:2', 'ws");
+    assert!(problems(&mixed)[0].contains("only be used for WebSocket URLs"));
+    assert_eq!(remote("tls { timeout: 10 }").tls_timeout, 10 * SECOND);
+    assert_eq!(remote("tls {}").tls_timeout, 2 * SECOND);
 }

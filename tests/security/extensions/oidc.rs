@@ -184,6 +184,23 @@ fn a_key_file_is_read_again_and_nobody_gets_in_without_a_token() {
 }
 
 #[test]
+fn mqtt_connections_and_http_event_streams_end_with_their_token() {
+    let (provider, store) = (Provider::start(), tempfile::tempdir().expect("a directory"));
+    let (http, block) = (support::reserved_address(), provider.block("rules: [{}]"));
+    let server = Server::start(&format!(
+        "{}server_name: s\nmqtt {{ listen: \"127.0.0.1:-1\" }}\n\
+         http_gateway {{ listen: \"{http}\", no_tls: true }}\nauthorization {{ {block} }}",
+        jetstream(&store)
+    ));
+    let brief = || provider.token(1, &json!({"exp": now() + 5}));
+    let mut events = Wire::raw(http);
+    events.send(format!("GET /sub/a?access_token={} HTTP/1.1\r\nHost: x\r\n\r\n", brief()));
+    assert_eq!(events.line(), "HTTP/1.1 200 OK");
+    mqtt(&server, "any", &brief()).expect_close();
+    assert!(std::iter::from_fn(|| events.try_line()).any(|line| line.contains("Expired")));
+}
+
+#[test]
 fn a_connection_ends_with_its_token_and_follows_reloads() {
     let provider = Provider::start();
     let rule = |subject| {

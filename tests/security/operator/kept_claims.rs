@@ -52,15 +52,15 @@ fn claims_of_a_foreign_operator_do_not_replace_good_ones() {
     a.user().accepted(&server);
 }
 
-/// The server took them for claims that are in force already.
 #[test]
-fn a_deleted_account_comes_back_with_the_same_claims() {
+fn a_deleted_account_comes_back_only_with_new_claims() {
     let realm = Realm::new();
-    let a = Tenant::new("A");
+    let mut a = Tenant::new("A");
     let server = start(&realm);
     let mut admin = realm.admin(&server);
-    let token = realm.token(&a);
-    for _ in 0..2 {
+    for name in ["first", "second"] {
+        a.claims.base.name = name.into();
+        let token = realm.token(&a);
         let response = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
         assert_eq!(response["data"]["message"], "jwt updated", "{response}");
         let mut user = a.user().accepted(&server);
@@ -71,6 +71,8 @@ fn a_deleted_account_comes_back_with_the_same_claims() {
         assert_eq!(response["data"]["message"], "deleted 1 accounts", "{response}");
         user.expect_error("Account Authentication Expired");
         user.expect_close();
+        a.user().refused(&server);
+        admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
         a.user().refused(&server);
     }
 }

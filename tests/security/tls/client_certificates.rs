@@ -40,6 +40,24 @@ fn a_certificate_of_the_authority_is_required() {
 }
 
 #[test]
+fn an_optional_certificate_may_be_missing_but_not_wrong() {
+    let authority = Authority::new();
+    let server = start(&authority, "verify: Optional", "http: \"127.0.0.1:-1\"");
+    let (own, stranger) = (authority.client("jim"), Authority::new().client("mallory"));
+    let mut clients = Vec::new();
+    for version in [&TLS12, &TLS13] {
+        let setup = Setup { versions: vec![version], ..Setup::new(&authority) };
+        clients.push(Secure::client(server.address(), &setup));
+        clients.push(Secure::client(server.address(), &setup.clone().with_certificate(&own)));
+        assert!(
+            Secure::try_client(server.address(), &setup.with_certificate(&stranger), "").is_err()
+        );
+    }
+    assert!(clients[0].info.get("tls_verify").is_none());
+    assert_eq!(server.monitor_text("/connz?auth=1").matches("CN=jim").count(), 2);
+}
+
+#[test]
 fn a_certificate_of_a_stranger_is_refused_and_named_in_the_log() {
     let authority = Authority::new();
     let server = start(&authority, "verify: true", "");

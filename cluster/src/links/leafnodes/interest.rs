@@ -49,6 +49,10 @@ impl LeafInterestEncoder {
     /// The number of subscriptions to announce. `own` counts those of the peer itself, which are left out.
     fn count(&self, what: &Subscribed<'_>, counts: Counts, own: u32) -> u32 {
         let same = !what.origin.is_empty() && *what.origin == *self.cluster;
+        if same && what.subject.starts_with(LOOP_MARK) && !self.isolated {
+            // A cluster that is both hub and spoke of this server would get every message twice.
+            return if self.hub { counts.above } else { counts.leafs };
+        }
         if same || !self.rules.allow_interest(what.subject, what.queue) {
             return 0;
         }

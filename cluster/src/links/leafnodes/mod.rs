@@ -18,3 +18,11 @@ pub const LOOP_MARK: &[u8] = b"$LDS.";
 
 /// The origin of the interest of an isolated leafnode that has no cluster name.
 pub const UNNAMED_ORIGIN: &[u8] = b"_";
+
+/// Checks that a cluster name cannot be mistaken for [`UNNAMED_ORIGIN`].
+///
+/// # Errors
+/// The text for the operator or the peer.
+pub fn check_not_reserved(name: &str) -> Result<(), &'static str> {
+    if name.as_bytes() == UNNAMED_ORIGIN { Err("cluster name is reserved") } else { Ok(()) }
+}

@@ -120,6 +120,8 @@ pub struct Registration {
     pub takes_origins: bool,
     /// See [`Info::lnocu`].
     pub takes_origins_at_the_end: bool,
+    /// See [`Info::ln`].
+    pub takes_unnamed_origin: bool,
     /// See [`Info::proto`].
     pub protocol: i64,
     /// The negotiated compression mode.

@@ -95,7 +95,8 @@ impl Routes {
         }
         if !account.is_empty() {
             let pinned = self.settings.pinned_accounts.contains(account);
-            if !pinned && !self.moved_accounts.contains(account) {
+            // A reload may have unpinned the account while this server dialed for it.
+            if !pinned && (dialed || !self.moved_accounts.contains(account)) {
                 return Verdict::Refuse(format!("No route for account \"{account}\""));
             }
             return match remote.and_then(|remote| remote.accounts.get(account)) {
@@ -235,8 +236,9 @@ impl Routes {
             server_name: info.server_name.clone(),
             place: place.clone(),
             headers: self.settings.info.headers && takes_headers && info.headers,
-            takes_origins: info.lnoc,
-            takes_origins_at_the_end: info.lnocu,
+            takes_origins: info.lnoc || info.ln,
+            takes_origins_at_the_end: info.lnocu || info.ln,
+            takes_unnamed_origin: info.ln,
             protocol: info.proto,
             compression,
             dedicated,

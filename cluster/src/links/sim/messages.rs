@@ -176,7 +176,7 @@ impl World {
         for (id, end) in &mut server.ends {
             let mut out = Vec::new();
             for (account, reader) in &end.interest.readers {
-                let encoder = &end.interest.encoder;
+                let encoder = &mut end.interest.encoder;
                 while server.accounts.get(account).tally.read(reader, 3, |change| {
                     let (subject, queue) = (change.like.subject(), change.like.queue());
                     let what = Subscribed { subject, queue, origin: b"" };
@@ -294,7 +294,15 @@ impl World {
                 true
             };
             let has_plain = |sub: &Arc<Sub>| matches.plain().iter().any(|plain| plain.to == sub.to);
-            let served = serve_group(source, group.members(), start, describe, deliver, has_plain);
+            let served = serve_group(
+                source,
+                group.members(),
+                start,
+                start as u64,
+                describe,
+                deliver,
+                has_plain,
+            );
             if received {
                 self.receive(message, format!("group {queue}"));
             }

@@ -168,6 +168,7 @@ impl World {
             headers: true,
             lnoc: true,
             lnocu: true,
+            ln: true,
             route_pool_size: pool_size,
             ..Info::default()
         };

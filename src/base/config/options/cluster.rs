@@ -110,6 +110,9 @@ impl Loader<'_> {
                     let name = free_text(value)?;
                     if name.contains(' ') {
                         self.error(value, "cluster name cannot contain spaces");
+                    } else if let Err(text) = ::cluster::links::leafnodes::check_not_reserved(&name)
+                    {
+                        self.error(value, text);
                     } else {
                         cluster.name = name;
                     }

@@ -84,6 +84,9 @@ impl Loader<'_> {
                     let name = free_text(value)?;
                     if name.contains(' ') {
                         self.error(value, "gateway name cannot contain spaces");
+                    } else if let Err(text) = ::cluster::links::leafnodes::check_not_reserved(&name)
+                    {
+                        self.error(value, text);
                     } else {
                         gateway.name = name;
                     }

@@ -124,6 +124,7 @@ impl Gateway {
             Some(dialed) => (dialed.tls.clone(), Some(dialed.dial.endpoint.address.clone())),
             None => (gateway.gateways.tls().own.clone(), None),
         };
+        gateway.link_state.host.clone_from(&name);
         match tls {
             Some(tls) => gateway.link_state.start_tls(io, tls, name.as_deref()),
             None => gateway.open(io),
@@ -144,7 +145,7 @@ impl Gateway {
             Some(dialed) => {
                 let name = &dialed.dial.name;
                 let text = format_args!("Creating outbound gateway connection to \"{name}\"");
-                self.link_state.log(Level::Notice, text);
+                self.link_state.log_created(text);
             }
             None => {
                 self.link_state
@@ -194,6 +195,7 @@ impl Gateway {
     fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
         let link_state = &self.link_state;
         Arc::new(Link {
+            log: link_state.log.clone(),
             limits: LinkLimits::new(&link_state.server),
             kind: Kind::Gateway,
             id: link_state.id,
@@ -409,8 +411,7 @@ impl Gateway {
         let id = &info.server_id;
         let text = format_args!("Inbound gateway connection from \"{name}\" ({id}) registered");
         self.link_state.log(Level::Notice, text);
-        let interest_sender =
-            InterestSender::new(&server, self.link_state.reactor, io.egress().clone());
+        let interest_sender = InterestSender::new(&self.link_state, io.egress().clone());
         self.told = Some((GatewayInterestEncoder::new(&self.gateways.name), interest_sender));
         self.follow_accounts(io);
         self.peers_changed(io);
@@ -435,9 +436,10 @@ impl Gateway {
                 self.refused.remove(account.name.as_bytes());
                 let (cluster, name) = (&self.name, &account.name);
                 let text = format_args!(
-                    "Gateway {cluster:?}: switching account {name:?} to Interest-Only mode complete"
+                    "Gateway {cluster:?}: switching account {name:?} to Interest-Only mode"
                 );
                 self.link_state.log(Level::Debug, text);
+                self.link_state.log(Level::Debug, format_args!("{text} complete"));
             },
         );
     }
@@ -490,8 +492,14 @@ impl Gateway {
         self.link_state.on_message();
         let (mut pos, mut more) = (0, false);
         let mut received = TrafficBatch::default();
+        let traces = self.link_state.log.traces();
+        fanout.trace = traces;
         loop {
-            match self.parser.next(bytes, &mut pos, &self.rules) {
+            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
+            if traces && let Ok(Some(op)) = &parsed {
+                self.link_state.log.received(op);
+            }
+            match parsed {
                 Ok(Some(Op::Message(message))) => {
                     self.message(fanout, io, input, &message, &mut received);
                     if !io.within_budget() {
@@ -509,11 +517,7 @@ impl Gateway {
         }
         self.interest.flush();
         self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(Kind::Gateway);
-        let (out, elsewhere) = fanout.take_traffic();
-        let stats = &self.link_state.server.stats;
-        stats.client_traffic.add(&out);
-        stats.client_traffic.add(&elsewhere);
+        self.traffic.settle(fanout, &self.link_state);
         Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
     }
 
@@ -534,7 +538,7 @@ impl Gateway {
             }
             Op::Ping => {
                 io.hand_over_others();
-                io.reply().extend_from_slice(encode::PONG);
+                self.link_state.send(io, encode::PONG);
             }
             Op::Pong => self.link_state.pong(),
             Op::Err(text) => {
@@ -572,10 +576,11 @@ impl Gateway {
                 && self.refused.len() < MAX_REFUSED
                 && self.refused.insert(message.account.into())
             {
-                io.reply().extend_from_slice(&[b"A- ", message.account, b"\r\n"].concat());
+                self.link_state.send(io, &[b"A- ", message.account, b"\r\n"].concat());
             }
             return;
         };
+        self.traffic.add(fanout, &self.link_state, account, message.payload.len());
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let (start, len) = (message.payload_start, message.payload_crlf.len());
         let (subject, route, reply) = match shown_subject(message.reply) {
@@ -615,7 +620,14 @@ impl Gateway {
                     origin.redirected = true;
                 }
                 ReplyRoute::There(link) => {
-                    link.send(io.stager, account, &origin, &message, &[], &mut share);
+                    fanout.forward_to(
+                        io.stager,
+                        account,
+                        &origin,
+                        &message,
+                        (&link, &[]),
+                        &mut share,
+                    );
                     return;
                 }
                 ReplyRoute::Nowhere => return,
@@ -636,17 +648,21 @@ impl Gateway {
         } else {
             fanout.deliver(io.stager, account, &origin, &message, &mut share);
         }
-        self.traffic.add(account, Kind::Gateway, message.len());
     }
 
     /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+    pub fn write_deadline(
+        &mut self,
+        bytes: usize,
+        chunks: usize,
+        progress: bool,
+    ) -> DeadlineAction {
         let configured = self.link_state.server.options().gateway.write_timeout;
         self.link_state.write_deadline(bytes, chunks, progress, configured)
     }
 
     /// Logs that a slow consumer has caught up.
-    pub fn recovered(&self, recovery: Recovery) {
+    pub fn recovered(&mut self, recovery: Recovery) {
         self.link_state.recovered(recovery);
     }
 

@@ -103,6 +103,7 @@ impl Route {
         route
             .link_state
             .limit_handshake(io, route.dialed.is_none().then_some(options.cluster.auth_timeout));
+        route.link_state.host = route.dialed.as_ref().map(|dialed| dialed.name.clone());
         match route.cluster.tls() {
             None => route.open(io),
             Some(tls) => {
@@ -143,7 +144,7 @@ impl Route {
                     .with(&link_state.server, |routes, now| routes.accepted(id, &peer, now));
             }
         }
-        link_state.log(Level::Notice, format_args!("Route connection created"));
+        link_state.log_created(format_args!("Route connection created"));
         self.run_commands(io);
     }
 
@@ -192,7 +193,7 @@ impl Route {
                 }
                 Command::Fail(text) => {
                     self.link_state.log(Level::Error, format_args!("{text}"));
-                    encode::error_line(io.reply(), text.as_bytes());
+                    self.link_state.send_error(io, &text);
                 }
                 Command::Close(reason) => self.link_state.close(io, closed_state(reason)),
             }
@@ -208,6 +209,7 @@ impl Route {
         }
         let link_state = &mut self.link_state;
         let link = Arc::new(Link {
+            log: link_state.log.clone(),
             limits: LinkLimits::new(&link_state.server),
             kind: Kind::Router,
             id: link_state.id,
@@ -242,8 +244,7 @@ impl Route {
         link.filter.set(filter::Rules::Route(permissions.clone()));
         link_state.register(io, &link);
         let encoder = RouteInterestEncoder::new(&registration, permissions.clone());
-        let interest_sender =
-            InterestSender::new(&link_state.server, link_state.reactor, io.egress().clone());
+        let interest_sender = InterestSender::new(link_state, io.egress().clone());
         self.in_use =
             Some(Established { link, registration, permissions, encoder, interest_sender });
         self.follow_accounts(io);
@@ -286,10 +287,13 @@ impl Route {
             let has_moved = matches!(place, Place::Pool(_)) && dedicated.contains(&account.name);
             !has_moved && settings.tells(&account.name, place)
         };
+        let mut lines = Vec::new();
         interest_sender.retract(wanted, |account, subscription| {
-            encoder.notify(io.reply(), &account.name, &subscribed(subscription), 0, true);
+            encoder.notify(&mut lines, &account.name, &subscribed(subscription), 0, true);
         });
-        interest_sender.follow_all(&self.link_state.server, wanted, |_| {});
+        self.link_state.send(io, &lines);
+        interest_sender
+            .follow_all(&self.link_state.server, wanted, |account| encoder.begin(&account.name));
     }
 
     /// Updates the interest of both sides after accounts were added or removed.
@@ -300,14 +304,14 @@ impl Route {
 
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
-        let Some(Established { encoder, interest_sender, permissions, .. }) = &mut self.in_use
-        else {
+        let Some(Established { encoder, interest_sender, .. }) = &mut self.in_use else {
             return;
         };
         interest_sender.notify(io, |out, account, change, again| {
             let (what, count) = (subscribed(change.like), change.counts.here());
-            let repeats = again && count > 0 && permissions.imports(what.subject);
-            encoder.notify(out, &account.name, &what, count, change.known && !repeats)
+            let encode =
+                if again { RouteInterestEncoder::repeat } else { RouteInterestEncoder::notify };
+            encode(encoder, out, &account.name, &what, count, change.known)
         });
     }
 
@@ -336,8 +340,14 @@ impl Route {
         self.link_state.on_message();
         let (mut pos, mut more) = (0, false);
         let mut received = TrafficBatch::default();
+        let traces = self.link_state.log.traces();
+        fanout.trace = traces;
         loop {
-            match self.parser.next(bytes, &mut pos, &self.rules) {
+            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
+            if traces && let Ok(Some(op)) = &parsed {
+                self.link_state.log.received(op);
+            }
+            match parsed {
                 Ok(Some(Op::Message(message))) => {
                     self.message(fanout, io, input, &message, &mut received);
                     if !io.within_budget() {
@@ -355,11 +365,7 @@ impl Route {
         }
         self.interest.flush();
         self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(Kind::Router);
-        let (out, elsewhere) = fanout.take_traffic();
-        let stats = &self.link_state.server.stats;
-        stats.client_traffic.add(&out);
-        stats.client_traffic.add(&elsewhere);
+        self.traffic.settle(fanout, &self.link_state);
         Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
     }
 
@@ -397,7 +403,7 @@ impl Route {
             }
             Op::Ping => {
                 io.hand_over_others();
-                io.reply().extend_from_slice(encode::PONG);
+                self.link_state.send(io, encode::PONG);
             }
             Op::Pong => self.pong(io),
             Op::Err(text) => {
@@ -478,6 +484,7 @@ impl Route {
             _ => message.account,
         };
         let Some(account) = self.interest.account(&self.link_state.server, account) else { return };
+        self.traffic.add(fanout, &self.link_state, account, message.payload.len());
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let mut origin = Origin {
             kind: Kind::Router,
@@ -541,17 +548,21 @@ impl Route {
         } else {
             fanout.deliver(io.stager, account, &origin, &message, &mut share);
         }
-        self.traffic.add(account, Kind::Router, message.len());
     }
 
     /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+    pub fn write_deadline(
+        &mut self,
+        bytes: usize,
+        chunks: usize,
+        progress: bool,
+    ) -> DeadlineAction {
         let configured = self.link_state.server.options().cluster.write_timeout;
         self.link_state.write_deadline(bytes, chunks, progress, configured)
     }
 
     /// Logs that a slow consumer has caught up.
-    pub fn recovered(&self, recovery: Recovery) {
+    pub fn recovered(&mut self, recovery: Recovery) {
         self.link_state.recovered(recovery);
     }
 

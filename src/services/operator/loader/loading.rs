@@ -272,7 +272,9 @@ impl AccountLoader {
         let expired = self.server.account(name).filter(|account| account.is_expired());
         let before = expired.and_then(|account| account.trust());
         let verified = fetched.and_then(|token| {
-            if before.is_some_and(|trust| trust.token == token) {
+            if before.is_some_and(|trust| trust.token == token)
+                || self.deleted.get(name) == Some(&token)
+            {
                 return Err(SAME_CLAIMS.to_owned());
             }
             let claims = verify(&self.operators, &token, unix_now())?;

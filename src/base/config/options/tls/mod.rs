@@ -21,6 +21,9 @@ pub struct TlsOptions {
     /// `verify`, also set by `verify_and_map` and `verify_cert_and_check_known_urls`: peers must
     /// present a certificate that verifies. Always set for clusters and gateways.
     pub verify: bool,
+    /// `verify: optional`: peers need no certificate, but one that they present must verify.
+    /// `verify` overrides it.
+    pub verify_optional: bool,
     /// `verify_and_map`: the certificate names the user.
     pub verify_and_map: bool,
     /// `verify_cert_and_check_known_urls` (clusters and gateways).
@@ -54,6 +57,12 @@ pub struct TlsOptions {
 }
 
 impl TlsOptions {
+    /// Whether peers are asked for a certificate. Those that they present are verified.
+    #[must_use]
+    pub fn requests_certificates(&self) -> bool {
+        self.verify || self.verify_optional
+    }
+
     /// Reads certificates, keys and authorities from their files again.
     ///
     /// # Errors

@@ -43,7 +43,19 @@ impl TlsOptions {
                 "key_file" => options.key_file = file_name(&name, value)?,
                 "ca_file" => options.ca_file = file_name(&name, value)?,
                 "insecure" => options.insecure = switch(&name, value)?,
-                "verify" => options.verify = switch(&name, value)?,
+                "verify" => match value.kind {
+                    Kind::Bool(on) => options.verify |= on,
+                    _ if value
+                        .as_text()
+                        .is_some_and(|text| text.eq_ignore_ascii_case("optional")) =>
+                    {
+                        options.verify_optional = true;
+                    }
+                    _ => {
+                        let text = "expected 'verify' to be a boolean or 'optional'";
+                        return fail(value, format!("error parsing tls config, {text}"));
+                    }
+                },
                 "verify_and_map" => {
                     options.verify_and_map = switch(&name, value)?;
                     options.verify |= options.verify_and_map;
@@ -147,6 +159,11 @@ impl TlsOptions {
                     return Err(Diagnostic::at(value, text).with_hint(hint));
                 }
             }
+        }
+        if options.verify_optional && options.verify {
+            let text = "error parsing tls config, cannot combine 'verify: optional' with options \
+                        requiring client certificates";
+            return fail(block, text.to_owned());
         }
         if !options.certificates.is_empty() && !options.cert_file.is_empty() {
             let text = "error parsing tls config, cannot combine 'cert_file' option with 'certs' \

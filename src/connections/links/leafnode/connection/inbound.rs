@@ -3,6 +3,7 @@
 use super::*;
 use crate::base::tls::dn::DistinguishedName;
 use crate::core::server::Notice;
+use cluster::links::leafnodes::handshake::check_cluster_name;
 
 /// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
 const MAX_EARLY_INFOS: u8 = 8;
@@ -16,6 +17,9 @@ impl Leaf {
                 let text = "Authorization Violation";
                 return self.link_state.refuse(io, text, ClosedState::ProtocolViolation);
             }
+        }
+        if let Err(refusal) = check_cluster_name(&info.cluster) {
+            return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
         // Only the first one counts.
         if self.stage != Stage::AwaitsConnect || self.info.is_some() {
@@ -118,6 +122,12 @@ impl Leaf {
             {
                 return self.denied_because(io, &Denial::proxy_required());
             }
+            if let Some(user) = user.filter(|_| by_certificate) {
+                if let Some(text) = crate::core::auth::ignored_user_warning(&o.user) {
+                    self.link_state.log(Level::Warn, format_args!("{text}"));
+                }
+                self.shared.update_details(|details| details.user.clone_from(&user.username));
+            }
             let found = user.map(|user| {
                 (user.password.clone(), account(user.account.as_deref().unwrap_or_default()))
             });
@@ -176,6 +186,9 @@ impl Leaf {
         match step {
             Step::Waits => io.pause(),
             Step::Granted(_, user) => {
+                // A certificate or a callout may have named another user than the CONNECT.
+                self.shared
+                    .update_details(|details| details.user.clone_from(&self.login.options.user));
                 let server = &self.link_state.server;
                 let account = match &user {
                     Some(user) => user.account.clone(),
@@ -204,7 +217,7 @@ impl Leaf {
         }
         let who = self.login.who();
         self.link_state.log(Level::Error, format_args!("authentication error{who}"));
-        encode::error_line(io.reply(), b"Authorization Violation");
+        self.link_state.send_error(io, "Authorization Violation");
         let server = &self.link_state.server;
         if let Some(events) = server.events() {
             let account = server.global_account();

@@ -44,7 +44,7 @@ impl Leaf {
         if is_new && usize::try_from(max).is_ok_and(|max| self.interest.count() >= max) {
             let text = "maximum subscriptions exceeded";
             self.link_state.log(Level::Error, format_args!("{text}"));
-            return encode::error_line(io.reply(), text.as_bytes());
+            return self.link_state.send_error(io, text);
         }
         let what = Interest { origin: &in_use.origin, ..*what };
         let account = in_use.account.name.as_bytes();
@@ -106,6 +106,7 @@ impl Leaf {
             _ => Mapped::Unchanged,
         };
         let is_mapped = !matches!(change, Mapped::Unchanged);
+        self.traffic.add(fanout, &self.link_state, &in_use.account, message.payload.len());
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let mut origin = Origin {
             kind: Kind::Leaf,
@@ -163,12 +164,26 @@ impl Leaf {
                     origin.redirected = true;
                 }
                 ReplyRoute::There(link) => {
-                    link.send(io.stager, &in_use.account, &origin, &message, &[], &mut share);
+                    fanout.forward_to(
+                        io.stager,
+                        &in_use.account,
+                        &origin,
+                        &message,
+                        (&link, &[]),
+                        &mut share,
+                    );
                     return;
                 }
                 ReplyRoute::Nowhere => {
                     if let Some(link) = gateways.to_cluster(way.cluster) {
-                        link.send(io.stager, &in_use.account, &origin, &message, &[], &mut share);
+                        fanout.forward_to(
+                            io.stager,
+                            &in_use.account,
+                            &origin,
+                            &message,
+                            (&link, &[]),
+                            &mut share,
+                        );
                     }
                     return;
                 }
@@ -194,6 +209,5 @@ impl Leaf {
         } else {
             fanout.deliver(io.stager, &in_use.account, &origin, &message, &mut share);
         }
-        self.traffic.add(&in_use.account, Kind::Leaf, message.len());
     }
 }

@@ -262,6 +262,7 @@ impl Leaf {
             ..Rules::new(LinkKind::Leaf, link_control_line_limit(line))
         };
         let mut link_state = LinkState::new(server.clone(), reactor, peer, Kind::Leaf, pings);
+        link_state.host = dialed.as_ref().map(|dialed| dialed.endpoint.address.clone());
         if dialed.is_none() {
             // Room for the longest CONNECT, and for what the peer sends along with it.
             link_state.input_budget.set(rules.max_control_line.saturating_mul(2));
@@ -513,6 +514,7 @@ impl Leaf {
             names.lock().insert(account.name.clone(), bound.remote_account.clone());
         }
         let link = Arc::new(Link {
+            log: self.link_state.log.clone(),
             limits: LinkLimits::new(&self.link_state.server),
             kind: Kind::Leaf,
             id: self.link_state.id,
@@ -560,13 +562,12 @@ impl Leaf {
         self.link_state.register(io, &link);
         let encoder =
             LeafInterestEncoder::new(hub, bound.isolated, &link.cluster, rules.told.clone());
-        let mut interest_sender =
-            InterestSender::new(&server, self.link_state.reactor, io.egress().clone());
+        let mut interest_sender = InterestSender::new(&self.link_state, io.egress().clone());
         interest_sender.follow(&account);
         let mark = self.leafnodes.mark(&server, &account);
         let mappings = account.mappings();
         // Hubs of the same cluster must know that this is a leafnode's interest to keep it isolated.
-        let origin = if link.cluster.is_empty() && bound.isolated {
+        let origin = if link.cluster.is_empty() && hub {
             UNNAMED_ORIGIN.into()
         } else {
             link.cluster.clone()
@@ -613,7 +614,9 @@ impl Leaf {
             // Replies to other clusters, which this server forwards.
             also.extend([b"_GR_.>".to_vec(), b"$GR.*.>".to_vec()]);
         }
-        in_use.encoder.also(io.reply(), also);
+        let mut lines = Vec::new();
+        in_use.encoder.also(&mut lines, also);
+        self.link_state.send(io, &lines);
         self.peers_changed(io);
     }
 
@@ -647,11 +650,11 @@ impl Leaf {
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &mut self.in_use else { return };
-        let Established { encoder, interest_sender, link, .. } = &mut **in_use;
+        let Established { encoder, interest_sender, origin, .. } = &mut **in_use;
         let interest = &self.interest;
         interest_sender.notify(io, |out, _, change, _| {
             let what = subscribed(change.like);
-            let own = if *what.origin == *link.cluster {
+            let own = if *what.origin == **origin {
                 interest.weight(what.subject, what.queue, what.origin)
             } else {
                 0
@@ -708,8 +711,14 @@ impl Leaf {
         self.link_state.on_message();
         let (mut pos, mut more) = (0, false);
         let mut received = TrafficBatch::default();
+        let traces = self.link_state.log.traces();
+        fanout.trace = traces;
         loop {
-            match self.parser.next(bytes, &mut pos, &self.rules) {
+            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
+            if traces && let Ok(Some(op)) = &parsed {
+                self.link_state.log.received(op);
+            }
+            match parsed {
                 Ok(Some(Op::Message(message))) => {
                     self.message(fanout, io, input, &message, &mut received);
                     if !io.within_budget() {
@@ -731,15 +740,11 @@ impl Leaf {
         }
         self.interest.flush();
         self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(Kind::Leaf);
+        self.traffic.settle(fanout, &self.link_state);
         if received.in_messages > 0 {
             self.shared.in_messages.fetch_add(received.in_messages, Ordering::Relaxed);
             self.shared.in_bytes.fetch_add(received.in_bytes, Ordering::Relaxed);
         }
-        let (out, elsewhere) = fanout.take_traffic();
-        let stats = &self.link_state.server.stats;
-        stats.client_traffic.add(&out);
-        stats.client_traffic.add(&elsewhere);
         Taken { used: pos, wanted: self.parser.wanted(), more, secure: io.is_starting_tls() }
     }
 
@@ -755,7 +760,7 @@ impl Leaf {
             }
             Op::Ping => {
                 io.hand_over_others();
-                io.reply().extend_from_slice(encode::PONG);
+                self.link_state.send(io, encode::PONG);
             }
             Op::Pong => {
                 self.link_state.pong();
@@ -786,18 +791,24 @@ impl Leaf {
     }
 
     /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(&self, bytes: usize, chunks: usize, progress: bool) -> DeadlineAction {
+    pub fn write_deadline(
+        &mut self,
+        bytes: usize,
+        chunks: usize,
+        progress: bool,
+    ) -> DeadlineAction {
         let configured = self.link_state.server.options().leafnode.write_timeout;
         self.link_state.write_deadline(bytes, chunks, progress, configured)
     }
 
     /// Logs that a slow consumer has caught up.
-    pub fn recovered(&self, recovery: Recovery) {
+    pub fn recovered(&mut self, recovery: Recovery) {
         self.link_state.recovered(recovery);
     }
 
     /// Cleans up after the connection has closed.
     pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        let subscriptions = self.interest.count();
         self.interest.forget_all();
         let server = self.link_state.server.clone();
         let account = self.in_use.take().map(|in_use| {
@@ -810,7 +821,7 @@ impl Leaf {
         if self.websocket.is_some() {
             io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
         }
-        server.leafnode_closed(&self.shared, reason);
+        server.leafnode_closed(&self.shared, reason, subscriptions);
         if let Some(events) = server.events() {
             let global = server.global_account();
             events.disconnected(&self.shared, account.as_ref().unwrap_or(global), reason);

@@ -149,10 +149,10 @@ impl Leaf {
             return self.link_state.close(io, ClosedState::ProtocolViolation);
         }
         link::encode::connect_line(io.reply(), &connect.encode());
-        self.link_state.log(
-            Level::Notice,
-            format_args!("Leafnode connection created for account: {}", options.local_account),
-        );
+        self.link_state.log_created(format_args!(
+            "Leafnode connection created for account: {}",
+            options.local_account
+        ));
         let welcomes = info.info_on_connect;
         self.stage = Stage::AwaitsWelcome;
         self.info = Some(Box::new(info));
