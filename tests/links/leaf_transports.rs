@@ -152,3 +152,20 @@ fn leafnodes_reach_their_hub_through_a_proxy() {
     let refused = spoke(at, &remote, "");
     refused.wait_for_log("proxy CONNECT failed: 407 Proxy Authentication Required");
 }
+
+#[test]
+fn a_proxy_without_a_password_tunnels_to_any_port_but_hides_no_mismatch() {
+    let proxy = Proxy::start("");
+    crate::topology::for_each(
+        &[&format!("proxy {{ url: \"http://{}\" }}", proxy.at)],
+        r#"start H hub websocket
+        start L remote=H{%1}
+        start M remote=ws://H{%1}
+        leafs H=2
+        start T hub{%tls}
+        start N {leafnodes { remotes: [{ url: "ws://<T.leaf>", %1 }] }}
+        log N Leafnode connection closed
+        leafs T,N=0"#,
+    );
+    assert!(proxy.requested.lock().unwrap().len() >= 3);
+}

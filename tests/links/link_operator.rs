@@ -2,9 +2,10 @@
 
 use crate::topology::Topology;
 use data_encoding::BASE64URL_NOPAD;
+use nats_server::base::jwt::{self, Base};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
-use support::realm::{Credentials, Realm, Tenant};
+use support::realm::{Credentials, Realm, Tenant, now};
 
 /// A topology with `%trust` for the operator, `%memory` for a resolver that knows the system account, and `%sys` for a
 /// user of it.
@@ -261,5 +262,192 @@ fn a_signed_service_is_measured_across_gateways_until_its_claims_say_otherwise()
         request A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %changed => *#2
         ask A/%Y_user svc => service
         event results _subject=second status=200",
+    );
+}
+
+#[test]
+fn a_leafnode_whose_user_expires_returns_with_the_renewed_credentials_file() {
+    let mut signed = Signed::new();
+    let tenant = signed.account("X", &json!({}));
+    signed.topology.run("start H hub {%trust %memory}\nsub s H/%X_user foo");
+    signed.credentials("brief", &tenant.user_with(|user| user.base.expires = now() + 5), "\n");
+    signed.topology.run(
+        "start L remote=H{%brief}
+        log L User Authentication Expired
+        log L Authorization Violation
+        leafs H=0",
+    );
+    signed.credentials("brief", &tenant.user(), "\n");
+    signed.topology.run("pub L foo => s");
+}
+
+#[test]
+fn an_account_that_expires_is_closed_everywhere_until_it_is_renewed() {
+    let mut signed = Signed::new();
+    let mut tenant = signed.account("X", &json!({}));
+    signed.topology.run(
+        "start A B cluster=C:A gateway=C hub {%trust %memory}
+        start G gateway=G:A {%trust %memory}
+        start L remote=B{%X_creds}
+        sub s L foo
+        pub A,G/%X_user foo => s
+        client g G/%X_user
+        request A/%sys $SYS.REQ.SERVER.PING => *#3",
+    );
+    tenant.claims.base.expires = now() + 4;
+    let brief = signed.token(&tenant, &json!({}));
+    signed.topology.set("brief", brief).run(
+        "request A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %brief => *#3
+        g~ Account Authentication Expired
+        log L Account Authentication Expired
+        close A,G/%X_user
+        request A/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.UPDATE %X_jwt => *#3
+        ask A,G/%X_user foo => s",
+    );
+}
+
+#[test]
+fn a_stream_stops_reaching_a_leafnode_when_its_activation_expires() {
+    let mut signed = Signed::new();
+    let export = json!({ "subject": "news", "type": "stream", "token_req": true });
+    let from = signed.account("X", &json!({ "exports": [export] }));
+    let to = signed.account("Y", &json!({}));
+    signed.topology.run(
+        "start A B cluster=C:A hub {%trust %memory}
+        start L remote=B{%Y_creds}
+        sub s L news
+        pub A/%Y_user news => s",
+    );
+    for (expires, then) in [(now() + 5, "interest A news 1\npub A,B/%X_user news =>"), (0, "")] {
+        let base = Base { subject: to.id(), expires, ..Base::default() };
+        let body =
+            json!({ "subject": "news", "kind": "stream", "type": "activation", "version": 2 });
+        let token = jwt::encode(&base, &body, &from.key, now()).expect("claims");
+        let import =
+            json!({ "account": from.id(), "subject": "news", "type": "stream", "token": token });
+        let claims = signed.token(&to, &json!({ "imports": [import] }));
+        signed.topology.set("importer", claims).run(
+            "request B/%sys $SYS.REQ.ACCOUNT.%Y.CLAIMS.UPDATE %importer => data.code=200
+            pub A/%X_user news => s",
+        );
+        signed.topology.run(then);
+    }
+}
+
+#[test]
+fn cached_claims_expire_without_harm_to_their_account() {
+    let mut signed = Signed::new();
+    signed.account("X", &json!({}));
+    signed.topology.run(
+        r#"start A cluster=C {%trust %preload, resolver { type: full, dir: jwts }}
+        request A/%sys $SYS.REQ.CLAIMS.UPDATE %X_jwt => data.code=200
+        start B cluster=C:A {%trust %preload, resolver { type: cache, dir: jwts, ttl: "2s", timeout: "9s" }}
+        request B/%sys $SYS.REQ.ACCOUNT.%X.CLAIMS.LOOKUP => _body=%X_jwt
+        sub s B/%X_user foo
+        request B/%sys $SYS.REQ.CLAIMS.LIST => *#2 [data:[]].server.name=B
+        pub A,B/%X_user foo => s"#,
+    );
+}
+
+#[test]
+fn signed_accounts_are_pinned_and_unpinned_by_reloads() {
+    let mut signed = Signed::new();
+    for name in ["X", "Y", "Z"] {
+        signed.account(name, &json!({}));
+    }
+    signed.topology.set("unknown", Tenant::new("unknown").id()).run(
+        "start A B cluster=C:A{accounts: [%X]} {%trust %memory}
+        see A,B /routez num_routes=5 routes.*.account#2 routes.[account:%X]#1
+        sub x B/%X_user foo
+        sub y B/%Y_user foo
+        pub A/%X_user foo => x
+        pub A/%Y_user foo => y
+        reload A cluster=C:A{accounts: [%X, %Y]} {%trust %memory}
+        see A,B /routez routes.*.account#3 routes.[account:%Y]#1
+        reload B cluster=C:A{accounts: [%X, %Y]} {%trust %memory}
+        pub A/%Y_user foo => y
+        reload A B cluster=C:A{accounts: [%X, %Z]} {%trust %memory}
+        see A,B /routez routes.[account:%Y]#0 routes.[account:%Z]#1
+        sub z B/%Z_user foo
+        pub A/%Z_user foo => z
+        refuse A cluster=C:A{accounts: [%X, %unknown]} {%trust %memory} => %unknown",
+    );
+}
+
+#[test]
+fn interest_of_a_gateway_does_not_wait_for_its_account() {
+    let mut signed = Signed::new();
+    signed.account("X", &json!({}));
+    signed.topology.run(
+        r#"listen P
+        start A gateway=A:B/P {%trust %preload, resolver { type: cache, dir: jwts, timeout: "60s" }}
+        sub silent A/%sys $SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP
+        accept g P {"gateway":"B","server_id":"G","gateway_iom":true}
+        g~ CONNECT
+        g> RS+ %X job q 0
+        see A /gatewayz outbound_gateways.B.connection.subscriptions=1
+        g> RS- %X job q
+        see A /gatewayz outbound_gateways.B.connection.subscriptions=0"#,
+    );
+}
+
+#[test]
+fn a_leafnode_that_leaves_is_announced_and_makes_room_for_another() {
+    let mut signed = Signed::new();
+    signed.account("X", &json!({ "limits": { "leaf": 2 } }));
+    signed.topology.run(
+        "start H hub {%trust %memory}
+        sub events H/%sys $SYS.ACCOUNT.%X.*
+        start L1 L2 remote=H{%X_creds}
+        event events _subject~.CONNECT client.kind=Leafnode
+        see H /accstatz account_statz.[acc:%X].leafnodes=2 account_statz.[acc:%X].total_conns=2
+        start L3 remote=H{%X_creds}
+        log L3 maximum account active connections exceeded
+        leafs H=2 L3=0
+        kill L2
+        event events _subject~DISCONNECT client.kind=Leafnode
+        leafs L3=1 H=2",
+    );
+}
+
+#[test]
+fn signed_imports_reach_a_leafnode_of_a_single_server() {
+    let mut signed = Signed::new();
+    let exports =
+        json!([{ "subject": "news", "type": "stream" }, { "subject": "svc", "type": "service" }]);
+    let from = signed.account("X", &json!({ "exports": exports })).id();
+    let imports = json!([
+        { "account": from, "subject": "news", "to": "in", "type": "stream" },
+        { "account": from, "subject": "ask", "to": "svc", "type": "service" },
+    ]);
+    signed.account("Y", &json!({ "imports": imports }));
+    signed.topology.run(
+        "start H hub {%trust %memory}
+        start L remote=H{%Y_creds}
+        sub news L in.news
+        sub service H/%X_user svc
+        pub H/%Y_user in.news => news
+        pub H/%X_user news => news:in.news
+        ask L ask => service:svc",
+    );
+}
+
+#[test]
+fn allow_lists_of_a_token_and_deny_lists_of_a_remote_hold_for_wildcards() {
+    let mut signed = Signed::new();
+    let tenant = signed.account("X", &json!({}));
+    let rights = json!({ "pub": { "allow": ["up.>"] }, "sub": { "allow": ["down.>", "one"] } });
+    signed.credentials("limited", &user(&tenant, &tenant.key, &rights), "\n");
+    signed.topology.run(
+        "start H hub {%trust %memory}
+        sub all H/%X_user >
+        start L remote=H{%limited, deny_import: down.no, deny_export: up.no}
+        each other.a down.no * down.ok: sub l L %_
+        each down.ok one: pub H/%X_user %_ => all l
+        each other.a down.no: interest H %_ 0
+        pub L up.ok => all
+        each up.no other.b: pub L %_ =>
+        pub L one => l
+        pub L up.ok => all",
     );
 }

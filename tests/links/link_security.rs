@@ -272,3 +272,52 @@ fn every_block_that_skips_verification_is_warned_of() {
         log A of solicited %2 will not be verified",
     );
 }
+
+#[test]
+fn links_use_certificate_files_that_were_renewed_without_a_reload() {
+    for (accepts, dials) in
+        [("cluster=C", "cluster=C:A"), ("gateway=A", "gateway=B:A"), ("hub", "remote=A")]
+    {
+        let authority = support::certificates::Authority::new();
+        let write = |year| {
+            let pair = authority.issue(|params| {
+                params.distinguished_name.push(rcgen::DnType::CommonName, "server");
+                params.subject_alt_names = vec![rcgen::SanType::IpAddress([127, 0, 0, 1].into())];
+                params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            });
+            authority.write("server", &pair)
+        };
+        let ((cert, key), ca) = (write(2001), authority.ca_config());
+        let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {ca}, verify: true }}");
+        let mut topology = crate::topology::Topology::default();
+        topology
+            .run(&format!("start A {accepts}{{{tls}}}\nstart B {dials}{{{tls}}}\nlog B expired"));
+        write(2999);
+        topology.run("ours A,B\nsub s A foo\npub B foo => s");
+    }
+}
+
+#[test]
+fn leafz_names_the_proxy_that_vouched_for_a_leafnode() {
+    let (proxy, mut topology) = (nkeys::KeyPair::new_user(), crate::topology::Topology::default());
+    topology
+        .set("key", proxy.public_key())
+        .run("start H hub {proxies { trusted: [{ key: %key }] }}");
+    let mut wire = support::Wire::open(topology.address("H.leaf"));
+    let signature = proxy.sign(wire.info["nonce"].as_str().expect("a nonce").as_bytes());
+    let signature = data_encoding::BASE64URL_NOPAD.encode(&signature.expect("a signature"));
+    wire.send(format!("CONNECT {{\"proxy_sig\":\"{signature}\"}}\r\n"));
+    topology.run("see H /leafz leafs.0.proxy.key=%key");
+}
+
+#[test]
+fn a_leafnode_cannot_choose_the_nonce_that_it_signs() {
+    let (key, mut topology) = (nkeys::KeyPair::new_user(), crate::topology::Topology::default());
+    let signature = data_encoding::BASE64URL_NOPAD.encode(&key.sign(b"mine").expect("a signature"));
+    topology.set("key", key.public_key()).set("signature", signature).run(
+        r#"start H hub{authorization { nkey: %key }}
+        open l H.leaf
+        l: INFO {"nonce":"mine"}~CONNECT {"nkey":"%key","sig":"%signature"}~
+        l~ -ERR 'Authorization Violation'"#,
+    );
+}

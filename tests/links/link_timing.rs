@@ -76,10 +76,11 @@ fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
     let rules = "write_deadline: \"100ms\", write_timeout";
     for (own, other, port, counter, policy) in [
         ("cluster=C{pool_size: -1, ", "cluster=C:P{%tls}", "route", "routes", "close"),
+        ("cluster=C:P{pool_size: -1, ", "cluster=C{%tls}", "route", "routes", "default"),
         ("gateway=X:Y/P{", "gateway=Y{%tls}", "gateway", "gateways", "retry"),
         ("hub{compression: off, ", "remote=P{%tls}", "leaf", "leafs", "default"),
     ] {
-        let behind = if port == "gateway" { "B" } else { "A" };
+        let behind = if own.contains("P{") { "B" } else { "A" };
         let mut topology = Topology::default();
         topology.run(&format!(
             "line P {behind}.{port}
@@ -101,7 +102,7 @@ fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
         });
         topology.run(&format!(
             "log A connection closed: Slow Consumer (Write Deadline)
-            see A /varz slow_consumer_stats.{counter}>0 slow_consumer_stats.clients=0 slow_consumers>0"
+            see A /varz slow_consumer_stats.{counter}=1 slow_consumer_stats.clients=0 slow_consumers=1"
         ));
     }
 }
@@ -132,7 +133,8 @@ fn a_slow_route_that_makes_progress_is_kept_and_recovers() {
         delay P 0
         log A Slow Consumer Recovered
         same A
-        see A /varz slow_consumer_stats.routes>0",
+        read events A /varz slow_consumer_stats.routes
+        count A %events..%events Slow Consumer Recovered",
     );
 }
 

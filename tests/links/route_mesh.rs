@@ -544,3 +544,41 @@ fn varz_shows_how_links_are_configured() {
         assert!(ports[key][0].as_str().is_some_and(|url| url.starts_with(scheme)), "{ports}");
     }
 }
+
+#[test]
+fn requests_of_concurrent_clients_keep_their_headers_and_bodies_over_compressed_routes() {
+    let mut topology = crate::topology::Topology::default();
+    topology.run(
+        "start A B cluster=C:A{compression: s2_fast} account=X{exports: [{ service: svc }]} \
+            account=Y{imports: [{ service: { account: X, subject: svc } }]}",
+    );
+    let client = |at: &str, user: &str| {
+        topology.server(at).client(&format!(r#""headers":true,"user":"{user}","pass":"p""#))
+    };
+    let (mut service, mut watcher) = (client("B", "x"), client("B", "y"));
+    let publishers = [0, 1, 2, 3].map(|n| (n * 100, client("A", "y")));
+    service.send("SUB svc 1\r\n");
+    watcher.send("SUB svc 1\r\n");
+    topology.run("interest A svc 2");
+    let header =
+        |n: usize| format!("NATS/1.0\r\nA: {n}\r\nNats-Request-Info: {{}}\r\nZ: {n}\r\n\r\n");
+    let message = |n: usize| header(n) + &format!("{n:30}").repeat(n);
+    std::thread::scope(|scope| {
+        for (first, mut wire) in publishers {
+            scope.spawn(move || {
+                for n in first..first + 100 {
+                    let message = message(n);
+                    wire.send(format!(
+                        "HPUB svc {} {}\r\n{message}\r\n",
+                        header(n).len(),
+                        message.len()
+                    ));
+                }
+                wire.sync();
+            });
+        }
+        scope.spawn(|| (0..400).for_each(|_| drop(service.message())));
+        let got: std::collections::BTreeSet<_> = (0..400).map(|_| watcher.message().1).collect();
+        assert!((0..400).all(|n| got.contains(message(n).as_bytes())));
+    });
+}

@@ -20,6 +20,8 @@ pub struct Line {
     pub cut_after: Arc<AtomicUsize>,
     /// How long each read of at most 16 KiB is held back.
     pub delay_ms: Arc<AtomicU64>,
+    /// The bytes that were read, in both directions.
+    pub carried: Arc<AtomicUsize>,
 }
 
 impl Line {
@@ -31,11 +33,12 @@ impl Line {
             sockets: Arc::default(),
             connections: Arc::default(),
             delay_ms: Arc::default(),
+            carried: Arc::default(),
             cut_after: Arc::new(AtomicUsize::new(usize::MAX)),
         };
         let (ways, sockets) = (line.ways.clone(), line.sockets.clone());
         let (connections, cut_after) = (line.connections.clone(), line.cut_after.clone());
-        let delay_ms = line.delay_ms.clone();
+        let (delay_ms, carried) = (line.delay_ms.clone(), line.carried.clone());
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(target) else { continue };
@@ -45,8 +48,10 @@ impl Line {
                 {
                     let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let (ways, cut_after) = (ways.clone(), cut_after.clone());
-                    let delay_ms = delay_ms.clone();
-                    std::thread::spawn(move || carry(from, to, &ways[way], &cut_after, &delay_ms));
+                    let (delay_ms, carried) = (delay_ms.clone(), carried.clone());
+                    std::thread::spawn(move || {
+                        carry(from, to, &ways[way], &cut_after, &delay_ms, &carried)
+                    });
                 }
                 sockets.lock().unwrap().extend([client, server]);
             }
@@ -67,9 +72,11 @@ fn carry(
     way: &AtomicU8,
     cut_after: &AtomicUsize,
     delay_ms: &AtomicU64,
+    carried: &AtomicUsize,
 ) {
     let mut bytes = [0; 16 * 1024];
     while let Ok(n @ 1..) = from.read(&mut bytes) {
+        carried.fetch_add(n, Ordering::Relaxed);
         std::thread::sleep(std::time::Duration::from_millis(delay_ms.load(Ordering::Relaxed)));
         while way.load(Ordering::Relaxed) == HOLDS {
             std::thread::park_timeout(std::time::Duration::from_millis(5));

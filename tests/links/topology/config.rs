@@ -8,6 +8,7 @@
 //! | `remote=user@A,B`, `remote=ws://A` | is a leafnode of one of these servers |
 //! | `websocket`, `jetstream=domain` | has these |
 //! | `accounts=A,B`, `account=A` | accounts with a user of the same name in lower case; `SYS` is the system account |
+//! | `sys`, `nosys` | has a system account beside `$G`, or none, so that counters show only the script's traffic |
 //! | `name=X` | has another name than in the script |
 //! | `{ … }` | anything else |
 //!
@@ -165,6 +166,8 @@ impl Topology {
             let named = if own.is_empty() { String::new() } else { format!("name: {own}\n") };
             config += &match word {
                 "" => format!("{block}\n"),
+                "sys" => "accounts { SYS {} }\nsystem_account: SYS\n".to_owned(),
+                "nosys" => "no_sys_acc: true\n".to_owned(),
                 "cluster" => {
                     let (listen, routes) = (listen("route"), self.urls(others, "route"));
                     format!("cluster {{ {named}{listen}routes: [{routes}] }}\n")

@@ -1,7 +1,8 @@
 //! Checks of JSON documents, separated by blanks; `'…'` keeps blanks in one.
 //!
 //! A path has `.` between its steps. `*` stands for all members, and `[key:value]` for those that have this value.
-//! `path=text`, `path~part` and `path>number` must hold for all that the path finds, and it must find something.
+//! `path=text`, `path~part`, `path!absent`, `path>number` and `path<number` must hold for all that the path finds, and
+//! it must find something.
 //! `path#2` counts what it finds, and `path` alone asks for anything.
 
 use serde_json::Value;
@@ -47,7 +48,7 @@ pub fn check(document: &Value, checks: &str) -> Result<(), String> {
     let joined: String =
         parts.map(|(at, part)| part.replace(' ', if at % 2 == 1 { " " } else { "\n" })).collect();
     for check in joined.lines().filter(|check| !check.is_empty()) {
-        let at = check.find(['=', '~', '>', '#']).unwrap_or(check.len());
+        let at = check.find(['=', '~', '!', '>', '<', '#']).unwrap_or(check.len());
         let (path, wanted) = (&check[..at], check.get(at + 1..).unwrap_or_default());
         let found = select(document, path);
         let all = |holds: &dyn Fn(&Value) -> bool| {
@@ -56,6 +57,10 @@ pub fn check(document: &Value, checks: &str) -> Result<(), String> {
         let holds = match check.get(at..=at) {
             Some("=") => all(&|value| text(value) == wanted),
             Some("~") => all(&|value| text(value).contains(wanted)),
+            Some("!") => all(&|value| !text(value).contains(wanted)),
+            Some("<") => {
+                all(&|value| value.as_f64().is_some_and(|n| Some(n) < wanted.parse().ok()))
+            }
             Some(">") => all(&|value| value.as_f64() > wanted.parse().ok()),
             Some(_) => found.len().to_string() == wanted,
             None => !found.is_empty(),

@@ -7,6 +7,10 @@
 //! | `refuse A words => text`, `fail A words => text` | the reload is refused, or the start fails, with that text |
 //! | `kill A`, `signal A TERM`, `restart A` | ends a server, or starts it again on the same ports |
 //! | `let name text` | defines `%name` |
+//! | `read name A /path json.path` | defines `%name` as what monitoring shows there |
+//! | `each x y: command; command`, `each 1..9: …` | repeats commands, with the word or number as `%_` |
+//! | `count A,B 2..5 text` | waits until their logs together have that many such lines |
+//! | `carried P 10..99` | that many bytes have passed the proxy since the last such command |
 //! | `peers A=2`, `routes A=8`, `leafs A=1`, `gateways A=1/2` | waits for these counts (outbound/inbound) |
 //! | `see A /path checks`, `log A,B text`, `nolog A text` | looks at monitoring ([`json`]) or the log of one of them |
 //! | `fault A text` | the script provokes a parse error with that text on a link of `A` |
@@ -19,8 +23,11 @@
 //! | `a> …`, `a< …`, `a=`, `a!` | what actors say and hear, see [`crate::script`] |
 //! | `answer a text` | the client or leafnode `a` answers the next request |
 //! | `a: bytes`, `a~ text`, `a? checks`, `a.` | sends (`~` ends lines); reads up to a text, such JSON, or the end |
+//! | `a* text checks` | the next INFO with that text passes these checks |
 //! | `ours A,B command` | marks what Go servers do differently: skips the command if one of these is the peer program |
 //! | `ours A,B` | the same for the rest of the script |
+//!
+//! Ranges include their end. The commands of [`PLURAL`] take lists: `pub A,B/user …` runs for `A/user` and `B/user`.
 //!
 //! With `NATS_PEER_BIN`, every second server is that program; `NATS_PEER_FIRST` makes it begin with the first, and
 //! `NATS_PEER_ALL` uses it for all servers.
@@ -40,6 +47,9 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use support::{DEADLINE, Server, Wire};
+
+/// Commands that run once for each name of a list.
+const PLURAL: [&str; 7] = ["see", "nolog", "interest", "pub", "ask", "unsub", "close"];
 
 /// Runs a script.
 pub fn run(script: &str) {
@@ -108,7 +118,7 @@ impl Topology {
 
     /// Runs a script; the servers stay for the next one.
     pub fn run(&mut self, script: &str) -> &mut Topology {
-        let script = script.replace("\\\n", " ");
+        let script = script.split("\\\n").map(str::trim).collect::<Vec<_>>().join(" ");
         let lines = script.lines().map(str::trim);
         let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
         while let Some(line) = lines.next() {
@@ -138,8 +148,33 @@ impl Topology {
     fn command(&mut self, line: &str) {
         let (word, rest) = split(line);
         let (name, more) = split(rest);
+        if PLURAL.contains(&word) && name.contains(',') {
+            let (names, user) = name.split_at(name.find('/').unwrap_or(name.len()));
+            return names
+                .split(',')
+                .for_each(|name| self.command(&format!("{word} {name}{user} {more}")));
+        }
         match word {
             "" => {}
+            "each" => self.repeat(rest),
+            "read" => {
+                let (server, paths) = split(more);
+                let (page, path) = split(paths);
+                let value = eventually(|| {
+                    let document = self.server(server).monitor(page);
+                    json::select(&document, path).pop().map(json::text).ok_or(format!("no {path}"))
+                });
+                self.set(name, value);
+            }
+            "count" => eventually(|| {
+                let (wanted, text) = split(more);
+                let lines = name.split(',').flat_map(|name| self.server(name).log_lines());
+                within(lines.filter(|line| line.contains(text)).count(), wanted)
+            }),
+            "carried" => {
+                within(self.lines[name].carried.swap(0, Ordering::Relaxed), more).expect("bytes")
+            }
+            "size" => self.clients.set_size(name.parse().expect("bytes")),
             "let" => drop(self.set(name, more)),
             "start" | "reload" => {
                 let (names, words) = config::names(rest);
@@ -233,6 +268,21 @@ impl Topology {
             }
             _ if word.len() == 2 => self.act(line),
             _ => self.clients.command(&self.servers, word, rest),
+        }
+    }
+
+    fn repeat(&mut self, text: &str) {
+        let (values, commands) = text.split_once(": ").expect("commands");
+        let values: Vec<String> = match range(values) {
+            Some(numbers) => numbers.map(|number| number.to_string()).collect(),
+            None => values.split_whitespace().map(str::to_owned).collect(),
+        };
+        for value in values {
+            for command in commands.replace("%_", &value).split("; ") {
+                println!("  {command}");
+                let command = self.expand(command.trim());
+                self.command(&command);
+            }
         }
     }
 
@@ -360,6 +410,12 @@ impl Topology {
             ":" => actor.say(rest.replace('~', "\r\n")),
             "~" => drop(actor.skip_to(|line| line.contains(rest))),
             "." => actor.skip_to_end(),
+            "*" => {
+                let (text, checks) = split(rest);
+                let line = actor.skip_to(|line| line.starts_with("INFO ") && line.contains(text));
+                json::check(&serde_json::from_str(split(&line).1).expect("JSON"), checks)
+                    .expect("INFO");
+            }
             "?" => drop(actor.skip_to(|line| {
                 let object = line.find("{\"").and_then(|at| {
                     serde_json::Deserializer::from_str(&line[at..])
@@ -383,6 +439,16 @@ impl Drop for Topology {
             }
         }
     }
+}
+
+fn range(text: &str) -> Option<std::ops::RangeInclusive<usize>> {
+    let (first, last) = text.split_once("..")?;
+    Some(first.parse().ok()?..=if last.is_empty() { usize::MAX } else { last.parse().ok()? })
+}
+
+fn within(found: usize, wanted: &str) -> Result<(), String> {
+    let holds = range(wanted).expect("a range").contains(&found);
+    holds.then_some(()).ok_or(format!("{found} instead of {wanted}"))
 }
 
 fn differs(found: &str, wanted: &str) -> Result<(), String> {

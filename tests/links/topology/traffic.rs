@@ -5,6 +5,7 @@
 //! | `sub s A/user subject [queue] [*3]` | the client `s` subscribes, once or that often; `-` for where it is |
 //! | `unsub s`, `close s` | it ends its latest subscription, or its connection |
 //! | `pub A/user subject => s t:other u|v w+x` | who gets such messages, see below |
+//! | `size 2000` | pads the messages of `pub` to that many bytes from now on |
 //! | `ask A/user subject => s|t` | one of these gets each request, and its reply arrives once |
 //! | `request A/user subject [body] => checks` | the reply passes these checks, see [`json`] |
 //! | `event s checks` | the client gets a message that passes them |
@@ -43,6 +44,7 @@ struct Message {
 pub struct Clients {
     all: BTreeMap<String, Client>,
     batches: usize,
+    size: usize,
     /// The bodies of batches that have arrived completely.
     complete: BTreeSet<String>,
 }
@@ -160,6 +162,11 @@ impl Clients {
         self.all.get_mut(name).unwrap_or_else(|| panic!("who is {name}?"))
     }
 
+    /// Pads published messages to that many bytes.
+    pub fn set_size(&mut self, bytes: usize) {
+        self.size = bytes;
+    }
+
     /// A text that no other message has.
     fn unique(&mut self) -> String {
         self.batches += 1;
@@ -185,7 +192,8 @@ impl Clients {
         let deliveries = count * expected.split_whitespace().count();
         let mut limiter = FIRST_TIMEOUT;
         let body = eventually(|| {
-            let body = self.unique();
+            let mut body = self.unique();
+            body += &"x".repeat(self.size.saturating_sub(body.len()));
             self.client(from).wire.send(publication(subject, header, &body).repeat(count));
             self.client(from).poll();
             let mut got: Vec<(String, Message)> = Vec::new();
