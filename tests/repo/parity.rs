@@ -1,5 +1,8 @@
 //! Keeps the ledger `tests/parity.csv` honest: every test of the reference in a started area has
 //! one row, and every test of ours that a row names exists, is a test, and is not ignored.
+//!
+//! A row is `mapped` if our tests have the layout and the assertions of the reference's, and
+//! `partial` if they have only some; its note then says what is missing.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -157,6 +160,10 @@ fn rows_say_what_they_must() {
         let at = format!("line {} ({})", row.line, row.go_test);
         match row.status.as_str() {
             "mapped" => assert!(!row.rust_test.is_empty(), "{at}: no test named"),
+            "partial" => {
+                assert!(!row.rust_test.is_empty(), "{at}: no test named");
+                assert!(!row.note.is_empty(), "{at}: does not say what is missing");
+            }
             "todo" | "not_applicable" => {
                 assert!(row.rust_test.is_empty(), "{at}: names a test");
                 assert!(!row.note.is_empty(), "{at}: no reason");
@@ -187,8 +194,8 @@ fn missing<'a>(named: impl Iterator<Item = (usize, &'a str)>) -> String {
 #[test]
 fn every_mapped_test_exists_and_is_run() {
     let ledger = ledger();
-    let mapped = ledger.iter().filter(|row| row.status == "mapped");
-    let missing = missing(mapped.map(|row| (row.line, row.rust_test.as_str())));
+    let named = ledger.iter().filter(|row| !row.rust_test.is_empty());
+    let missing = missing(named.map(|row| (row.line, row.rust_test.as_str())));
     assert!(missing.is_empty(), "no such tests:\n{missing}");
 }
 
