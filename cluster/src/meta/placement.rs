@@ -279,9 +279,8 @@ impl Choice<'_> {
             return false;
         }
         for tag in wanted.tags {
-            let tag = tag.to_lowercase();
-            let (name, excludes) = tag.strip_prefix('!').map_or((&*tag, false), |t| (t, true));
-            let has = node.tags.iter().any(|own| own == name);
+            let (name, excludes) = tag.strip_prefix('!').map_or((&**tag, false), |t| (t, true));
+            let has = node.tags.contains(&name.to_lowercase());
             let list = match (excludes, has) {
                 (false, false) => &mut reasons.missing_tags,
                 (true, true) => &mut reasons.excluded_tags,
