@@ -220,9 +220,12 @@ fn denials_of_a_token_and_of_domains_hold_together() {
     let denied = json!({ "pub": { "deny": ["up.no"] }, "sub": { "deny": ["down.no"] } });
     signed.credentials("limited", &user(&tenant, &tenant.key, &denied), "\n");
     signed.account("Y", &json!({}));
+    signed.credentials("admin", &signed.realm.system.user(), "\n");
     signed.topology.run(
         r#"start H hub jetstream=hub {%trust %memory, default_js_domain { %Y: edge }}
-        start L remote=H{%limited, deny_imports: [down.local]} jetstream=edge
+        start L remote=H{%limited, deny_imports: [down.local]} jetstream=edge \
+            remote=H{account: SYS, %admin} accounts=SYS
+        leafs L=2
         start M remote=H{%Y_creds} jetstream=edge
         sub up H/%X_user up.*
         sub down L down.*
@@ -236,6 +239,46 @@ fn denials_of_a_token_and_of_domains_hold_together() {
         request H/%X_user $JS.edge.API.INFO => domain=edge
         request H/%Y_user $JS.API.INFO => domain=edge"#,
     );
+}
+
+#[test]
+fn remotes_with_restricted_permissions_are_logged_at_the_start() {
+    let mut signed = Signed::new();
+    let tenant = signed.account("X", &json!({}));
+    let denied = json!({ "pub": { "deny": ["$JS.API.>"] } });
+    signed.credentials("limited", &user(&tenant, &tenant.key, &denied), "\n");
+    signed.topology.run(
+        r#"start L jetstream=edge accounts=A,B,SYS remote=H{account: A, %limited} \
+            remote=H{account: B, %X_creds} remote=H{account: SYS, %limited, deny_imports: a, deny_exports: b}
+        log L LeafNode Remote for Account A uses credentials file
+        log L LeafNode Remote for System Account uses credentials file
+        log L Remote for System Account uses restricted export permissions
+        log L Remote for System Account uses restricted import permissions
+        nolog L Remote for Account B"#,
+    );
+}
+
+#[test]
+fn a_signed_account_on_a_hub_without_jetstream_uses_its_default_domain() {
+    for (domain, leaf) in
+        [("edge", "jetstream=edge"), ("", r#"jetstream {default_js_domain { A: "" }}"#)]
+    {
+        let mut signed = Signed::new();
+        let tenant = signed.account("X", &json!({}));
+        signed.credentials("admin", &signed.realm.system.user(), "\n");
+        signed.topology.set("domain", domain).set("leaf", leaf).run(
+            r#"let edge %leaf account=A{jetstream: enabled} accounts=SYS
+            start H hub {%trust %memory}
+            start G hub {%trust %memory, default_js_domain { %X: "%domain" }}
+            start L %edge remote=H{account: A, %X_creds} remote=H{account: SYS, %admin}
+            start M %edge remote=G{account: A, %X_creds} remote=G{account: SYS, %admin}
+            leafs H,G,L,M=2
+            request G/%X_user $JS.API.STREAM.CREATE.S {"name":"S"} => config.name=S"#,
+        );
+        let mut client = tenant.user().accepted(signed.topology.server("H"));
+        client.send("SUB inbox 1\r\nPUB $JS.API.INFO inbox 0\r\n\r\n");
+        assert!(client.message().1.starts_with(b"NATS/1.0 503"));
+    }
 }
 
 #[test]

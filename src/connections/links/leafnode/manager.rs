@@ -1,5 +1,6 @@
 //! All leafnode connections of this server: the listening port, and the thread that dials the configured remotes.
 
+use super::credentials::log_restrictions;
 use crate::base::advertise::join_host_port;
 use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
@@ -194,6 +195,7 @@ impl Leafnodes {
         let tls = LeafTls::new(server, options)?;
         let (mut remotes, mut places) = (Vec::new(), Vec::new());
         for (at, (remote, tls)) in configured.remotes.iter().zip(&tls.remotes).enumerate() {
+            log_restrictions(server, remote);
             places.push(place(remote));
             let (options, tls) = (remote.clone(), tls.clone());
             remotes.push(Arc::new(Remote { place: at, options, tls }));
@@ -237,6 +239,7 @@ impl Leafnodes {
                 next += usize::from(known.is_none());
                 let stays = known.is_some_and(|old| keeps_connection(&old.options, options));
                 if !stays {
+                    log_restrictions(server, options);
                     engine.remotes.set(number, place(options), now);
                     closed.push(number);
                 }

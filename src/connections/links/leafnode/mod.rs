@@ -1,4 +1,5 @@
 //! Leafnodes: the connections between a hub and its spokes.
 
 pub mod connection;
+mod credentials;
 pub mod manager;
