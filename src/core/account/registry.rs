@@ -301,6 +301,11 @@ impl Accounts {
         &self.results
     }
 
+    /// Whether this server has no JetStream, and passes requests to the servers that have it.
+    pub fn forwards_jetstream(&self) -> bool {
+        self.forwards_jetstream
+    }
+
     /// Permanently adds the JetStream domain mappings: `to_system` to the system account, `to_others` to all others.
     pub fn map_domain(&self, to_system: Pairs, to_others: Pairs) {
         let _changing = self.changing.lock();

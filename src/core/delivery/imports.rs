@@ -447,7 +447,8 @@ impl Fanout {
     /// Builds the requestor's details for the service. In a chain of imports, they describe the original requestor.
     fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> Option<ClientInfo> {
         let Some(client) = origin.client else {
-            if origin.kind.is_connection() {
+            // What the server sends on behalf of an MQTT client has no client, but needs an account.
+            if origin.kind.is_connection() && origin.kind != Kind::Client {
                 return None;
             }
             let Some(last) = self.hops.last() else {
@@ -458,17 +459,18 @@ impl Fanout {
             return Some(info);
         };
         let to_system = client.server.is_system_account(&import.exporter);
-        let Some(last) = self.hops.last() else {
-            let mut info = ClientInfo::shown(client, import.share);
-            if !import.share && to_system {
-                info.add_server(client);
-            }
-            return Some(info);
-        };
-        let mut info = last.info.clone().unwrap_or_else(|| ClientInfo::shown(client, last.share));
-        info.set_service(&import.importer_name);
-        if !last.share && (import.share || to_system) {
+        let last = self.hops.last();
+        let is_shared = last.map_or(import.share, |last| last.share);
+        let earlier = last.and_then(|last| last.info.clone());
+        let mut info = earlier.unwrap_or_else(|| ClientInfo::shown(client, is_shared));
+        if last.is_some() {
+            info.set_service(&import.importer_name);
+        }
+        if !is_shared && (import.share || to_system) {
             info.add_server(client);
+        }
+        if to_system {
+            info.add_alternates(client);
         }
         Some(info)
     }

@@ -35,6 +35,8 @@ pub struct ClientInfo {
     server: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     cluster: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    alts: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stop: Option<Time>,
     #[serde(flatten)]
@@ -114,6 +116,11 @@ impl ClientInfo {
         let info = client.server.info();
         self.server.clone_from(&info.server_name);
         self.cluster.clone_from(&info.cluster);
+    }
+
+    /// Adds the other clusters, nearest first. A stream goes there if the client's cannot take it.
+    pub fn add_alternates(&mut self, client: &ClientShared) {
+        self.alts = client.server.links.nearest_clusters();
     }
 
     /// Records that the request is forwarded through a service import of that account.

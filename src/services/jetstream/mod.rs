@@ -379,14 +379,16 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 /// What keeps it from starting, as the reference words it.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.options();
+    let domain = &options.jetstream.domain;
+    let has_api = options.jetstream.enabled || server.account_registry().forwards_jetstream();
+    if has_api && !domain.is_empty() {
+        server.map_domain(domain::of_system(domain), domain::mappings(domain));
+    }
     if !options.jetstream.enabled {
         return Ok(None);
     }
     settings::check_cluster(server, &options)?;
     let settings = settings::of(server, &options)?;
-    if let Some(domain) = &settings.domain {
-        server.map_domain(domain::of_system(domain), domain::mappings(domain));
-    }
     let lock =
         store_lock::take(&settings.store_dir, |text| server.log.warnf(format_args!("{text}")))?;
     worker::start(server, settings, lock).map(Some)
