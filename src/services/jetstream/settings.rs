@@ -342,8 +342,15 @@ pub(super) fn stored_bytes(dir: &Path) -> i64 {
 }
 
 /// What JetStream has to know of an account.
-pub(crate) fn facts(account: &Account, limits: Option<Tiers>, is_system: bool) -> AccountSpec {
-    let asks_elsewhere = !is_system && account.imports_service(b"$JS.API.INFO");
+pub(crate) fn facts(
+    account: &Account,
+    options: &Options,
+    limits: Option<Tiers>,
+    is_system: bool,
+) -> AccountSpec {
+    let has_default_domain = options.default_js_domain.contains_key(&account.name);
+    let asks_elsewhere =
+        !is_system && (has_default_domain || account.imports_service(b"$JS.API.INFO"));
     let owns_cluster_traffic = account.trust().is_some_and(|trust| trust.owns_cluster_traffic);
     AccountSpec {
         name: account.name.clone(),
@@ -386,7 +393,7 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
                 })
             })
         };
-        let mut facts = facts(&account, limits, is_system);
+        let mut facts = facts(&account, options, limits, is_system);
         facts.owns_cluster_traffic |= found.is_some_and(|a| a.owns_cluster_traffic);
         all.push(facts);
     }

@@ -41,6 +41,16 @@ pub fn verify(operators: &Operators, token: &str, now: i64) -> Result<AccountCla
     Ok(claims)
 }
 
+/// Whether a token has claims of that account which were valid until they expired.
+#[must_use]
+pub fn has_expired(operators: &Operators, account: &str, token: &str, now: i64) -> bool {
+    decode_account(token).is_ok_and(|AccountClaims { base, .. }| {
+        base.subject == account
+            && (1..=now).contains(&base.expires)
+            && verify(operators, token, base.expires - 1).is_ok()
+    })
+}
+
 /// Extracts the user-related part of the claims.
 #[must_use]
 pub fn trust(operators: &Operators, claims: &AccountClaims, token: &str) -> Trust {

@@ -26,7 +26,8 @@ pub struct AccountSpec {
     pub limits: Option<Tiers>,
     /// It is the system account.
     pub is_system: bool,
-    /// It imports another account's API. Unless it may use JetStream itself, this server offers it no API.
+    /// It imports another account's API, or has a `default_js_domain`. Unless it may use JetStream
+    /// itself, this server offers it no API.
     pub asks_elsewhere: bool,
     /// `cluster_traffic: owner`: its streams and consumers replicate in this account, not in the system account.
     pub owns_cluster_traffic: bool,
@@ -200,7 +201,14 @@ impl Shard {
     ) -> Option<AccountInfo> {
         let state = self.accounts.get(account)?;
         let mut tiers = BTreeMap::new();
-        for Tier { name, limits, used } in state.usage.tiers() {
+        // Streams outlive a tier that new claims have removed.
+        let counts = streams.iter().flat_map(|sums| sums.0.keys().copied());
+        let removed = counts.filter(|count| state.usage.tier(*count).is_none()).map(|count| Tier {
+            name: usage::tier_name(count),
+            limits: AccountLimits::ZERO,
+            used: Arc::default(),
+        });
+        for Tier { name, limits, used } in state.usage.tiers().into_iter().chain(removed) {
             let mut tier = TierUsage {
                 memory: positive(used.everywhere(StorageType::Memory)),
                 storage: positive(used.everywhere(StorageType::File)),

@@ -12,7 +12,7 @@ use crate::base::nkey::{self, KeyType};
 use crate::core::account::Account;
 use crate::core::auth::jwt_user::SAME_CLAIMS;
 use crate::core::internal::{Interest, Outgoing, Received};
-use crate::services::operator::claims::{exporters, verify};
+use crate::services::operator::claims::{exporters, has_expired, verify};
 use crate::services::operator::resolver::FetchError;
 use crate::services::operator::updates::Outcome;
 use jetstream::shard::AccountSpec;
@@ -266,6 +266,14 @@ impl AccountLoader {
         } else {
             log.debugf(format_args!("{line}"));
         }
+        // The health check must tell the streams of an expired account from streams that are lost.
+        let is_expired = |token: &String| has_expired(&self.operators, name, token, unix_now());
+        if self.server.jetstream().is_some()
+            && !self.is_loaded(name)
+            && fetched.as_ref().is_ok_and(is_expired)
+        {
+            self.server.account_registry().get_or_make(name).set_expired(true);
+        }
         if let Err(error) = &fetched {
             log.warnf(format_args!("Account fetch failed: {error}"));
         }
@@ -398,7 +406,7 @@ impl AccountLoader {
             return None;
         }
         let limits = account.trust()?.jetstream.clone();
-        Some(crate::services::jetstream::facts(&account, limits, false))
+        Some(crate::services::jetstream::facts(&account, &self.server.options(), limits, false))
     }
 
     /// Completes a load by reporting its result to everything that waits for it.
