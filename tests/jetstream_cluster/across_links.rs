@@ -4,7 +4,7 @@ use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
 use crate::harness::{ACCOUNTS, Client, Cluster, Layout, Message, Port, error_code, eventually};
 use serde_json::{Value, json};
 use std::time::Duration;
-use support::{Server, Wire};
+use support::Server;
 
 /// One attempt of a request, which may be lost while interest is on its way.
 fn attempt(client: &mut Client, subject: &str, body: &str) -> Result<Message, &'static str> {
@@ -31,11 +31,6 @@ fn request_until(
 fn api_in(client: &mut Client, domain: &str, call: &str, body: Value) -> Value {
     let succeeded = |response: &Value| response.is_object() && error_code(response) == 0;
     request_until(client, &format!("$JS.{domain}.API.{call}"), body, succeeded)
-}
-
-#[track_caller]
-fn wait_for_messages(client: &mut Client, stream: &str, count: u64) -> Value {
-    client.api_until(&format!("STREAM.INFO.{stream}"), |info| info["state"]["messages"] == count)
 }
 
 /// Pulls one message through any subject, and checks that no link has left its marks on it.
@@ -189,7 +184,7 @@ const SHARING_ACCOUNTS: &str = r#"accounts {
 system_account: SYS"#;
 
 /// A server with these accounts whose leafnode connections log in at a hub as these users.
-fn single_leaf(name: &str, jetstream: Option<&str>, accounts: &str, extra: String) -> Cluster {
+pub fn single_leaf(name: &str, jetstream: Option<&str>, accounts: &str, extra: String) -> Cluster {
     let mut leaf = leaves(1, jetstream.unwrap_or_default(), extra);
     accounts.clone_into(&mut leaf.layout.accounts);
     let node = &mut leaf.nodes[0];
@@ -254,7 +249,7 @@ fn other_accounts_copy_and_consume_a_stream_through_imports() {
     other.create_stream(json!({ "name": "M", "mirror": origin("domain") }));
     other.create_stream(json!({ "name": "T", "sources": [origin("plain")] }));
     for stream in ["M", "T"] {
-        wait_for_messages(&mut other, stream, 44);
+        other.wait_for_messages(stream, 44);
     }
     request_until(&mut other, "plain.API.CONSUMER.INFO.S.c", Value::Null, |info| {
         info["num_pending"] == 40
@@ -287,12 +282,12 @@ fn mirrors_and_sources_connect_the_domains_of_a_hub_and_its_spokes() {
     assert_eq!(error_code(&centre.api("STREAM.CREATE.X", elsewhere)), 10005);
 
     centre.publish("one", "");
-    wait_for_messages(&mut centre, "ALL", 1);
+    centre.wait_for_messages("ALL", 1);
     centre.publish("two", "second");
-    let sources = wait_for_messages(&mut centre, "ALL", 2)["sources"].to_string();
+    let sources = centre.wait_for_messages("ALL", 2)["sources"].to_string();
     assert!(sources.contains("$JS.one.API") && sources.contains("$JS.two.API"), "{sources}");
-    assert_eq!(wait_for_messages(&mut two, "M", 1)["mirror"]["external"]["api"], "$JS.one.API");
-    wait_for_messages(&mut two, "BACK", 2);
+    assert_eq!(two.wait_for_messages("M", 1)["mirror"]["external"]["api"], "$JS.one.API");
+    two.wait_for_messages("BACK", 2);
     api_in(&mut centre, "hub", "STREAM.INFO.ALL", Value::Null);
     eventually("a direct get from the hub", || {
         let message = attempt(&mut one, "$JS.hub.API.DIRECT.GET.ALL.two", "")?;
@@ -449,24 +444,5 @@ fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
         (edge.client(0), json!({ "name": "S", "external": { "api": "$JS.hub.API" } }));
     api_in(&mut client, "hub", "INFO", Value::Null);
     client.create_stream(json!({ "name": "M", "num_replicas": 2, "mirror": origin }));
-    assert_eq!(wait_for_messages(&mut client, "M", 1)["state"]["first_seq"], 1_000_000_000);
-}
-
-/// Interest and requests cross on different connections, so a pull can overtake the interest in its inbox.
-#[test]
-fn a_pull_from_another_cluster_is_served_right_after_its_subscription() {
-    let cluster = Cluster::start_with(Layout { sizes: vec![2, 1], ..Layout::of(0) });
-    let (mut near, mut far) = (cluster.client(0), cluster.client(2));
-    near.create_stream(json!({ "name": "S", "subjects": ["s"], "placement": { "cluster": "C0" } }));
-    near.create_consumer("S", json!({ "durable_name": "c", "ack_policy": "explicit" }));
-    for _ in 0..300 {
-        near.publish("s", "x");
-    }
-    assert_pulls(&mut far, "$JS.API.CONSUMER.MSG.NEXT.S.c", "first", "s");
-    let mut wire = Wire::open(cluster[2].address());
-    wire.send("CONNECT {\"verbose\":false}\r\n");
-    for n in 0..200 {
-        wire.send(format!("SUB in.{n} {n}\r\nPUB $JS.API.CONSUMER.MSG.NEXT.S.c in.{n} 0\r\n\r\n"));
-        assert_eq!(wire.message().1, b"x");
-    }
+    assert_eq!(client.wait_for_messages("M", 1)["state"]["first_seq"], 1_000_000_000);
 }

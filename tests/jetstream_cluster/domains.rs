@@ -270,36 +270,6 @@ fn a_default_domain_sends_requests_from_a_leaf_cluster_with_its_own_jetstream_to
 }
 
 #[test]
-fn a_leafnode_extends_the_domain_through_a_server_without_jetstream() {
-    let port = Port::reserve();
-    let mut hub = Cluster::plan(Layout { jetstream: "domain: one".to_owned(), ..Layout::of(3) });
-    hub.nodes[2].has_jetstream = false;
-    hub.nodes[2].extra = format!(
-        "jetstream {{ enabled: false, domain: one }}\nleafnodes {{ listen: \"{}\" }}",
-        port.address
-    );
-    hub.start_all();
-    let hint = "domain: one, extension_hint: will_extend";
-    let mut leaf = leaves(1, hint, remotes(&port, &BOTH_ACCOUNTS, ""));
-    leaf.nodes[0].is_clustered = false;
-    leaf.start_all();
-    for (n, mut client) in [hub.client(0), hub.client(2), leaf.client(0)].into_iter().enumerate() {
-        for cluster in ["L0", "C0"] {
-            let name = format!("S{n}{cluster}");
-            eventually("a place", || {
-                let call = format!("STREAM.CREATE.{name}");
-                let created = client.try_api(&call, &in_cluster(&name, 1, cluster))?;
-                if created["cluster"]["name"] == cluster {
-                    Ok(())
-                } else {
-                    Err(created.to_string())
-                }
-            });
-        }
-    }
-}
-
-#[test]
 fn leaders_leave_a_leafnode_whose_connection_is_down() {
     let (_hub, port) = hub("domain: hub");
     let link = crate::harness::Proxy::to(port.address);

@@ -429,7 +429,8 @@ fn deleted_accounts_leave_nothing_behind_and_make_room() {
     let mut admin = realm.admin(&server);
     let subscriptions =
         |server: &Server| server.monitor("/subsz")["num_subscriptions"].as_i64().expect("a number");
-    let mut before = None;
+    // The first request to the system account leaves one for replies.
+    let before = subscriptions(&server) + 1;
     for _ in 0..4 {
         let mut a = Tenant::new("A");
         // There is room for one such account.
@@ -440,8 +441,6 @@ fn deleted_accounts_leave_nothing_behind_and_make_room() {
         assert_eq!(user.api("INFO", &json!({}))["limits"]["max_memory"], 7 * MIB);
         drop(user);
         delete(&realm, &mut admin, &a);
-        // The first request to the system account leaves one for replies.
-        let before = *before.get_or_insert_with(|| subscriptions(&server));
         wait_until("the subscriptions end", || (subscriptions(&server) <= before).then_some(()));
     }
 }

@@ -1,6 +1,6 @@
 //! A client whose requests time out and can be repeated, as they must while leaders change.
 
-use super::{TIMEOUT, eventually};
+use super::{TIMEOUT, contains, eventually};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -35,6 +35,12 @@ impl Message {
         serde_json::from_slice(&self.payload).unwrap_or_default()
     }
 
+    /// The value of a header; empty if there is none.
+    pub fn value(&self, name: &str) -> &str {
+        let mut fields = self.header.lines().filter_map(|line| line.split_once(':'));
+        fields.find(|(key, _)| *key == name).map_or("", |(_, value)| value.trim())
+    }
+
     /// The status of the header block, such as 503 for "no responders".
     pub fn status(&self) -> Option<u16> {
         self.header.strip_prefix("NATS/1.0 ")?.get(..3)?.parse().ok()
@@ -51,6 +57,7 @@ pub struct Client {
     stream: TcpStream,
     input: Vec<u8>,
     inbox: String,
+    api_prefix: String,
     requests: u64,
     subscriptions: u64,
     /// Messages for subscriptions that came while something else was awaited.
@@ -81,6 +88,7 @@ impl Client {
             stream,
             input: Vec::new(),
             inbox,
+            api_prefix: "$JS.API".to_owned(),
             requests: 0,
             subscriptions: 0,
             delivered: VecDeque::new(),
@@ -91,6 +99,16 @@ impl Client {
         options["no_responders"] = true.into();
         client.write(format!("CONNECT {options}\r\nSUB {}* 0\r\n", client.inbox).as_bytes());
         Ok(client)
+    }
+
+    /// Sends API calls and pulls to that domain from now on.
+    pub fn in_domain(self, domain: &str) -> Client {
+        Client { api_prefix: format!("$JS.{domain}.API"), ..self }
+    }
+
+    /// The subject of an API call.
+    pub fn api_subject(&self, call: &str) -> String {
+        format!("{}.{call}", self.api_prefix)
     }
 
     /// A server that was killed shows as a request without a reply.
@@ -121,6 +139,11 @@ impl Client {
     pub fn send_subscription(&mut self, subject: &str) {
         self.subscriptions += 1;
         self.write(format!("SUB {subject} {}\r\n", self.subscriptions).as_bytes());
+    }
+
+    /// Ends the latest subscription once it has had that many messages; at once with 0.
+    pub fn unsubscribe_after(&mut self, messages: u64) {
+        self.write(format!("UNSUB {} {messages}\r\n", self.subscriptions).as_bytes());
     }
 
     /// Publishes without waiting. `reply` may be empty.
@@ -183,11 +206,29 @@ impl Client {
         reply.unwrap_or_else(|| panic!("no reply to {subject}"))
     }
 
+    /// A request that is repeated only while it finds no responder, as interest may be on its way.
+    /// Silence is a failure.
+    #[track_caller]
+    pub fn ask(&mut self, subject: &str, headers: &[(&str, &str)], payload: &[u8]) -> Message {
+        eventually(subject, || {
+            let reply = self.try_request(subject, headers, payload, TIMEOUT).ok_or("no reply")?;
+            if reply.status() == Some(503) { Err(reply.header) } else { Ok(reply) }
+        })
+    }
+
+    /// Sends a pull request on a new inbox without waiting in between, as client libraries do.
+    pub fn pull(&mut self, stream: &str, consumer: &str, body: Value) {
+        let inbox = format!("pull{}{}", self.inbox, self.subscriptions);
+        self.send_subscription(&inbox);
+        let subject = self.api_subject(&format!("CONSUMER.MSG.NEXT.{stream}.{consumer}"));
+        self.send(&subject, &inbox, &[], body.to_string().as_bytes());
+    }
+
     /// One attempt of an API call (`STREAM.INFO.S`). `null` is an empty body. Silence, "no responders" and
     /// "temporarily unavailable" are errors; other API errors are responses.
     pub fn try_api(&mut self, call: &str, body: &Value) -> Result<Value, String> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let reply = self.try_request(&format!("$JS.API.{call}"), &[], body.as_bytes(), API_ATTEMPT);
+        let reply = self.try_request(&self.api_subject(call), &[], body.as_bytes(), API_ATTEMPT);
         let reply = reply.ok_or("no reply")?;
         let response = reply.json();
         if response.is_null() || error_code(&response) == UNAVAILABLE {
@@ -217,6 +258,31 @@ impl Client {
             let response = self.try_api(call, &Value::Null)?;
             if is(&response) { Ok(response) } else { Err(response.to_string()) }
         })
+    }
+
+    /// Repeats an API call without a body until the response [contains] `expected`.
+    #[track_caller]
+    pub fn wait_for(&mut self, call: &str, expected: Value) -> Value {
+        self.api_until(call, |response| contains(response, &expected))
+    }
+
+    /// Waits until a stream has that many messages; returns its info.
+    #[track_caller]
+    pub fn wait_for_messages(&mut self, stream: &str, count: u64) -> Value {
+        self.wait_for(&format!("STREAM.INFO.{stream}"), json!({ "state": { "messages": count } }))
+    }
+
+    /// Stores the numbers from 1 to `count`, and waits only for the first and the last.
+    #[track_caller]
+    pub fn fill_stream(&mut self, subject: &str, count: u64) {
+        for n in 1..=count {
+            if n == 1 || n == count {
+                let ack = self.ask(subject, &[], n.to_string().as_bytes()).json();
+                assert_eq!(error_code(&ack), 0, "{ack}");
+            } else {
+                self.send(subject, "", &[], n.to_string().as_bytes());
+            }
+        }
     }
 
     /// Creates a stream; returns its info.
@@ -256,7 +322,7 @@ impl Client {
 
     /// One pull request for one message.
     pub fn try_fetch(&mut self, stream: &str, consumer: &str) -> Result<Message, String> {
-        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}");
+        let subject = self.api_subject(&format!("CONSUMER.MSG.NEXT.{stream}.{consumer}"));
         let body = json!({ "batch": 1, "expires": 1_000_000_000 }).to_string();
         self.requests += 1;
         let reply = format!("{}{}", self.inbox, self.requests);

@@ -1,11 +1,12 @@
 //! The servers of a test: their configurations, and what can be done to them.
 
-use super::{Client, Port, Proxy, eventually};
+use super::{Client, Port, Proxy, contains, eventually};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 use support::Server;
+use support::realm::{Realm, Tenant};
 
 /// The accounts of a [`Layout`] that names no others. Every password is `p`.
 pub const ACCOUNTS: &str = "accounts {
@@ -23,6 +24,13 @@ pub fn peer_programs() -> Vec<PathBuf> {
     std::env::var_os("NATS_PEER_BIN").iter().flat_map(std::env::split_paths).collect()
 }
 
+/// The binary of the server with that number, if `NATS_PEERS` lists it.
+pub fn peer_program_of(n: usize) -> Option<PathBuf> {
+    let peers = std::env::var("NATS_PEERS").unwrap_or_default();
+    let place = peers.split(',').position(|number| number.parse() == Ok(n))?;
+    peer_programs().into_iter().cycle().nth(place)
+}
+
 /// Whether `NATS_CASES` is unset, or has a text (`move,_01`) that the name of this case contains.
 pub fn is_wanted(case: &str) -> bool {
     std::env::var("NATS_CASES").unwrap_or_default().split(',').any(|part| case.contains(part))
@@ -35,8 +43,12 @@ pub struct Layout {
     pub sizes: Vec<usize>,
     /// Whether routes go through proxies, which [`Cluster::partition`] needs.
     pub proxied: bool,
+    /// If set, gateways go through proxies that add this delay in each direction.
+    pub gateway_delay: Option<Duration>,
     /// Accounts and users.
     pub accounts: String,
+    /// In operator mode, the bearer tokens that stand for user names.
+    pub tokens: BTreeMap<&'static str, String>,
     /// Added to every `jetstream` block.
     pub jetstream: String,
     /// Added to every configuration.
@@ -49,10 +61,19 @@ impl Layout {
         Layout {
             sizes: vec![size],
             proxied: false,
+            gateway_delay: None,
             accounts: ACCOUNTS.to_owned(),
+            tokens: BTreeMap::new(),
             jetstream: String::new(),
             extra: String::new(),
         }
+    }
+
+    /// This layout in operator mode, with `tenant` in place of the account `A`.
+    pub fn signed(self, realm: &Realm, tenant: &Tenant) -> Layout {
+        let bearer = |of: &Tenant| of.user_with(|claims| claims.user.bearer_token = true).jwt;
+        let tokens = [("a", bearer(tenant)), ("sys", bearer(&realm.system))].into();
+        Layout { accounts: realm.memory(&[tenant]).replace("debug: true", ""), tokens, ..self }
     }
 }
 
@@ -75,11 +96,19 @@ pub struct Node {
     pub client_port: Port,
     pub route_port: Port,
     pub gateway_port: Port,
+    gateway_proxy: Option<Proxy>,
     http_port: Port,
     server: Option<Server>,
     is_paused: bool,
     /// What its earlier processes logged.
     earlier_log: Vec<String>,
+}
+
+impl Node {
+    /// Where other clusters connect to it.
+    fn gateway_address(&self) -> std::net::SocketAddr {
+        self.gateway_proxy.as_ref().map_or(self.gateway_port.address, |proxy| proxy.address)
+    }
 }
 
 /// See the module [`super`].
@@ -134,8 +163,8 @@ impl Cluster {
     /// Adds a server that does not run yet; returns its number.
     pub fn add(&mut self, cluster: &str) -> usize {
         let n = self.nodes.len();
-        let peers = std::env::var("NATS_PEERS").unwrap_or_default();
-        let place = peers.split(',').position(|number| number.parse() == Ok(n));
+        let gateway_port = Port::reserve();
+        let proxy = |delay| Proxy::with_delay(gateway_port.address, delay);
         self.nodes.push(Node {
             name: format!("S{n}"),
             cluster: cluster.to_owned(),
@@ -143,11 +172,12 @@ impl Cluster {
             jetstream: String::new(),
             has_jetstream: true,
             is_clustered: true,
-            program: place.and_then(|place| peer_programs().into_iter().cycle().nth(place)),
+            program: peer_program_of(n),
             store: tempfile::tempdir().expect("a directory"),
             client_port: Port::reserve(),
             route_port: Port::reserve(),
-            gateway_port: Port::reserve(),
+            gateway_proxy: self.layout.gateway_delay.map(proxy),
+            gateway_port,
             http_port: Port::reserve(),
             server: None,
             is_paused: false,
@@ -209,13 +239,14 @@ impl Cluster {
         let remotes = names.iter().map(|name| {
             let members = self.nodes.iter().filter(|node| node.cluster == **name);
             let urls: Vec<String> =
-                members.map(|node| format!("\"nats://{}\"", node.gateway_port.address)).collect();
+                members.map(|node| format!("\"nats://{}\"", node.gateway_address())).collect();
             format!("{{ name: {name}, urls: [{}] }}", urls.join(", "))
         });
         format!(
-            "gateway {{\n name: {}\n listen: \"{}\"\n gateways: [{}]\n}}\n",
+            "gateway {{\n name: {}\n listen: \"{}\"\n advertise: \"{}\"\n gateways: [{}]\n}}\n",
             self.nodes[n].cluster,
             self.nodes[n].gateway_port.address,
+            self.nodes[n].gateway_address(),
             remotes.collect::<Vec<_>>().join(", "),
         )
     }
@@ -304,9 +335,19 @@ impl Cluster {
         self.border(side).for_each(Proxy::stall);
     }
 
+    fn gateway_proxies(&self) -> impl Iterator<Item = &Proxy> {
+        self.nodes.iter().filter_map(|node| node.gateway_proxy.as_ref())
+    }
+
+    /// Closes all gateway connections, and keeps them closed.
+    pub fn cut_gateways(&self) {
+        assert!(self.layout.gateway_delay.is_some(), "the gateways do not go through proxies");
+        self.gateway_proxies().for_each(Proxy::cut);
+    }
+
     /// Ends partitions and stalls.
     pub fn heal(&self) {
-        self.proxies.values().for_each(Proxy::heal);
+        self.proxies.values().chain(self.gateway_proxies()).for_each(Proxy::heal);
     }
 
     /// The servers that run and are not paused.
@@ -337,15 +378,19 @@ impl Cluster {
 
     /// A client with that user.
     pub fn client_as(&self, n: usize, user: &str) -> Client {
-        Client::connect(self[n].address(), user)
+        match self.layout.tokens.get(user) {
+            Some(token) => Client::connect_with(self[n].address(), json!({ "jwt": token })),
+            None => Client::connect(self[n].address(), user),
+        }
     }
 
-    /// Waits until all routes are up, and every running server with JetStream knows the others and gets replies
+    /// Waits until all links are up, and every running server with JetStream knows the others and gets replies
     /// from a meta leader.
     pub fn wait_until_ready(&self) {
         for n in self.running() {
             if self.nodes[n].is_clustered {
                 self.wait_for_routes(n);
+                self.wait_for_gateways(n);
             }
             if self.nodes[n].has_jetstream {
                 self.client(n).api("INFO", Value::Null);
@@ -368,6 +413,14 @@ impl Cluster {
                 let routes = routez["routes"].as_array().into_iter().flatten();
                 let count = routes.filter(|route| route["remote_name"] == peer.name).count();
                 if count >= ROUTES_TO_A_PEER { Ok(()) } else { Err(routez.to_string()) }
+            });
+        }
+    }
+
+    fn wait_for_gateways(&self, n: usize) {
+        for peer in self.peers_of(n).filter(|peer| peer.cluster != self.nodes[n].cluster) {
+            self[n].wait_for_monitor("/gatewayz", |gatewayz| {
+                gatewayz["outbound_gateways"][&peer.cluster].is_object()
             });
         }
     }
@@ -420,6 +473,27 @@ impl Cluster {
                 [leader] => Ok(leader),
                 ref leaders => Err(format!("{leaders:?} lead")),
             }
+        })
+    }
+
+    /// Hands the leadership of the meta group to a server.
+    #[track_caller]
+    pub fn move_meta_leader_to(&self, n: usize) {
+        let body = json!({ "placement": { "preferred": self.nodes[n].name } });
+        eventually("the preferred meta leader", || {
+            if self.meta_leader() == n {
+                return Ok(());
+            }
+            Err(self.system(n).try_api("META.LEADER.STEPDOWN", &body)?.to_string())
+        });
+    }
+
+    /// Waits until a monitoring document of a server [contains] `expected`.
+    #[track_caller]
+    pub fn wait_for_monitor(&self, n: usize, path: &str, expected: Value) -> Value {
+        eventually(&format!("{expected} in {path} of server {n}"), || {
+            let found = self[n].monitor(path);
+            if contains(&found, &expected) { Ok(found) } else { Err(found.to_string()) }
         })
     }
 

@@ -18,18 +18,22 @@
 //! A failure prints the last 200 lines of each log, or all with `NATS_WHOLE_LOGS=1`.
 #![allow(dead_code)] // Several test binaries use their part of it.
 
+mod cases;
 mod client;
 mod cluster;
 mod disk;
+mod json;
 mod network;
 mod workload;
 
+pub(crate) use cases::{cases, run_cases};
 #[allow(unused_imports)]
 pub use client::{Client, Message, error_code};
 #[allow(unused_imports)]
-pub use cluster::{ACCOUNTS, Cluster, Layout, Node, is_wanted, peer_programs};
+pub use cluster::{ACCOUNTS, Cluster, Layout, Node, is_wanted, peer_program_of, peer_programs};
 #[allow(unused_imports)]
 pub use disk::Disk;
+pub use json::{assert_contains, assert_error, contains, merged};
 #[allow(unused_imports)]
 pub use network::{Port, Proxy};
 #[allow(unused_imports)]

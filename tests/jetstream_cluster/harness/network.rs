@@ -1,9 +1,10 @@
-//! Ports that survive a restart, and proxies that can cut a link.
+//! Ports that survive a restart, and proxies that can cut or delay a link.
 
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, mpsc};
+use std::time::{Duration, Instant};
 
 /// An ephemeral port that stays reserved while its server is down.
 ///
@@ -47,6 +48,11 @@ pub struct Proxy {
 
 impl Proxy {
     pub fn to(target: SocketAddr) -> Proxy {
+        Proxy::with_delay(target, Duration::ZERO)
+    }
+
+    /// A proxy through which bytes take `delay` in each direction.
+    pub fn with_delay(target: SocketAddr, delay: Duration) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
         let proxy = Proxy { address, shared: Arc::default() };
@@ -64,7 +70,7 @@ impl Proxy {
                     let _ = to.set_nodelay(true);
                     let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let shared = shared.clone();
-                    std::thread::spawn(move || forward(from, to, &shared));
+                    std::thread::spawn(move || forward(from, to, delay, &shared));
                 }
                 state.1.extend([near, far]);
             }
@@ -107,15 +113,28 @@ impl Drop for Proxy {
     }
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, shared: &Shared) {
-    let mut bytes = vec![0; 64 * 1024];
-    while let Ok(n @ 1..) = from.read(&mut bytes) {
-        let state = shared.state.lock().unwrap();
-        drop(shared.changed.wait_while(state, |state| state.0 == Mode::Stall));
-        if to.write_all(&bytes[..n]).is_err() {
-            break;
+/// Reads on while earlier bytes wait for their time, so that the delay does not limit the rate.
+fn forward(from: TcpStream, mut to: TcpStream, delay: Duration, shared: &Shared) {
+    let (sender, in_flight) = mpsc::sync_channel(if delay.is_zero() { 0 } else { 256 });
+    std::thread::scope(|scope| {
+        let mut reader = &from;
+        scope.spawn(move || {
+            let mut bytes = vec![0; 64 * 1024];
+            while let Ok(n @ 1..) = reader.read(&mut bytes) {
+                if sender.send((Instant::now() + delay, bytes[..n].to_vec())).is_err() {
+                    break;
+                }
+            }
+        });
+        for (due, bytes) in in_flight {
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            let state = shared.state.lock().unwrap();
+            drop(shared.changed.wait_while(state, |state| state.0 == Mode::Stall));
+            if to.write_all(&bytes).is_err() {
+                break;
+            }
         }
-    }
-    let _ = from.shutdown(Shutdown::Both);
-    let _ = to.shutdown(Shutdown::Both);
+        let _ = from.shutdown(Shutdown::Both);
+        let _ = to.shutdown(Shutdown::Both);
+    });
 }

@@ -1,0 +1,32 @@
+//! Several cases on one set of servers, which takes longer to start than most cases take to run.
+
+use super::is_wanted;
+use std::sync::Mutex;
+
+/// An array of functions with their names.
+macro_rules! cases {
+    ($($case:path),* $(,)?) => { [$((stringify!($case), $case as _)),*] };
+}
+pub(crate) use cases;
+
+/// Calls `run` with each case that `NATS_CASES` allows, `parallel` at a time, on a thread with the
+/// case's name. Fails at the end, with the names of all cases that have failed.
+pub fn run_cases<T: Sync>(cases: &[(&str, T)], parallel: usize, run: impl Fn(&T) + Sync) {
+    let waiting = Mutex::new(cases.iter().filter(|(name, _)| is_wanted(name)));
+    let next = || waiting.lock().unwrap().next();
+    let failed = Mutex::new(Vec::new());
+    std::thread::scope(|scope| {
+        for _ in 0..parallel {
+            scope.spawn(|| {
+                while let Some((name, case)) = next() {
+                    let thread = std::thread::Builder::new().name((*name).to_owned());
+                    if thread.spawn_scoped(scope, || run(case)).expect("a thread").join().is_err() {
+                        failed.lock().unwrap().push(name);
+                    }
+                }
+            });
+        }
+    });
+    let failed = failed.into_inner().unwrap();
+    assert!(failed.is_empty(), "failed cases: {failed:?}");
+}

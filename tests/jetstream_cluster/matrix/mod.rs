@@ -1,0 +1,79 @@
+//! What clients see, tested once for every topology. CONTRIBUTING.md says how to run it.
+//!
+//! A case is a function of a [`Session`], listed in the `CASES` of its module. It must pass on Go
+//! servers too. The servers are healthy, so a request without a reply is a failure, not a reason to
+//! ask again.
+
+mod buckets;
+mod consumers;
+mod deployment;
+mod messaging;
+mod mqtt;
+mod session;
+mod streams;
+
+use crate::harness::run_cases;
+use deployment::{Deployment, Topology};
+use session::Session;
+
+type Case = (&'static str, fn(&mut Session<'_>));
+
+/// So many rounds together run every case in every topology.
+const ROUNDS: usize = 3;
+/// Cases mostly wait for links and timers.
+const PARALLEL: usize = 4;
+
+/// The round that `MATRIX` names, or else the commit (0 without git); `None` for all rounds.
+fn round() -> Option<usize> {
+    match std::env::var("MATRIX").as_deref() {
+        Ok("all") => None,
+        Ok(number) => Some(number.parse().expect("MATRIX is a number or `all`")),
+        Err(_) => {
+            let commit = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output();
+            Some(commit.map_or(0, |output| output.stdout.into_iter().map(usize::from).sum()))
+        }
+    }
+}
+
+fn run(topology: Topology) {
+    let mut cases =
+        [messaging::CASES, streams::CASES, consumers::CASES, buckets::CASES, mqtt::CASES].concat();
+    // One server is cheap enough for all cases.
+    if let Some(round) = round().filter(|_| topology != Topology::Single) {
+        println!("repeat this with MATRIX={}", round % ROUNDS);
+        let first = (round + topology as usize) % ROUNDS;
+        cases = cases.into_iter().skip(first).step_by(ROUNDS).collect();
+    }
+    let deployment = Deployment::start(topology);
+    run_cases(&cases, PARALLEL, |case| case(&mut Session::new(&deployment)));
+}
+
+#[test]
+fn one_server() {
+    run(Topology::Single);
+}
+
+#[test]
+fn on_a_follower() {
+    run(Topology::Follower);
+}
+
+#[test]
+fn behind_a_gateway() {
+    run(Topology::Gateway);
+}
+
+#[test]
+fn in_a_cluster_without_jetstream() {
+    run(Topology::WithoutJetStream);
+}
+
+#[test]
+fn on_a_leafnode() {
+    run(Topology::Leafnode);
+}
+
+#[test]
+fn in_operator_mode() {
+    run(Topology::Operator);
+}
