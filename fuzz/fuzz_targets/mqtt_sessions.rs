@@ -5,11 +5,12 @@
 
 use libfuzzer_sys::arbitrary::{Arbitrary, Result, Unstructured};
 use libfuzzer_sys::fuzz_target;
-use nats_server::connections::mqtt::deliveries::{Deliveries, Offer, Source};
+use nats_server::connections::mqtt::deliveries::{Deliveries, Offer, Source, Waiting};
 use nats_server::connections::mqtt::names::IdHash;
 use nats_server::connections::mqtt::record::{ConsumerSettings, StoredOptions};
 use nats_server::connections::mqtt::sessions::{
-    Command, Connect, Effect, Leave, Outcome, RequestedFilter, Sessions, Settings, Subscribe, Work,
+    Command, Connect, Effect, Leave, Outcome, RequestedFilter, Sessions, Settings, Subscribe,
+    Takeover, Work,
 };
 use parser::mqtt::PacketId;
 use std::collections::{HashSet, VecDeque};
@@ -57,6 +58,7 @@ fn connect(u: &mut Unstructured<'_>, client_id: &str) -> Result<Work> {
         start_clean: u.arbitrary()?,
         ends: u.arbitrary()?,
         expiry: u.arbitrary()?,
+        has_will: u.arbitrary()?,
     }))
 }
 
@@ -142,7 +144,7 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
         if u.is_empty() {
             break;
         }
-        match u.int_in_range(0..=10)? {
+        match u.int_in_range(0..=11)? {
             0 | 1 => {
                 let work = connect(u, CLIENTS[step as usize % 2])?;
                 connections.push((step, State::Waits));
@@ -174,6 +176,12 @@ fn sessions(u: &mut Unstructured<'_>) -> Result<()> {
                 }
             }
             9 => sessions.noticed(session(step), ANSWERS[2].as_bytes(), now),
+            10 => {
+                let server = "OTHER000".to_owned();
+                let request = Takeover::Request { server, resumes: u.arbitrary()? };
+                let message = if u.arbitrary()? { request } else { Takeover::Done };
+                sessions.takeover(session(step), message, now);
+            }
             _ => {
                 now += u.int_in_range(0..=20_000)?;
                 sessions.tick(now);
@@ -191,21 +199,17 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
             break;
         }
         let source = Source { consumer: u.int_in_range(0..=2)?, sequence: u.int_in_range(1..=9)? };
+        let waiting = Waiting { packet: vec![0; 8], id_at: 2, expires_at: None, expiry_at: None };
         match u.int_in_range(0..=7)? {
             0..=2 => match deliveries.offer(source, 1, b"$JS.ACK.x") {
                 Offer::Send(id) => {
                     assert!(ids.insert(id), "an id that is in use");
                     open.push(id);
                 }
-                Offer::Wait => deliveries.wait(source, b"$JS.ACK.x", vec![0; 8], 2),
+                Offer::Wait => deliveries.wait(source, b"$JS.ACK.x", waiting),
                 Offer::Known => {}
             },
-            3 => {
-                if let Some(id) = deliveries.send_own() {
-                    assert!(ids.insert(id), "an id that is in use");
-                    open.push(id);
-                }
-            }
+            3 => assert!(deliveries.wait_retained(waiting)),
             4 | 5 if !open.is_empty() => {
                 let id = open.swap_remove(step % open.len());
                 open.retain(|other| *other != id);
@@ -215,7 +219,7 @@ fn deliveries(u: &mut Unstructured<'_>) -> Result<()> {
             6 => deliveries.abandon(source.consumer),
             _ => {
                 let mut out = Vec::new();
-                while deliveries.take_waiting(&mut out) {}
+                while deliveries.take_waiting(&mut out, 0) {}
                 for packet in out.chunks(8) {
                     let id = PacketId::new(u16::from_be_bytes([packet[2], packet[3]]));
                     let id = id.expect("an id was written");

@@ -492,12 +492,17 @@ impl Service for Worker {
     fn hung_up(&mut self, conn: &mut Connection, io: &mut Io<'_>, left: &[u8], gone: bool) {
         match conn {
             Connection::Client(c) => c.hung_up(io, left, gone),
-            Connection::Mqtt(connection) => connection.hung_up(io, left, gone),
+            Connection::Mqtt(connection) => connection.hung_up(io, left),
             Connection::Http(connection) => connection.client().hung_up(io, left, gone),
             // Only logins pause a connection, and this one has not come to its login.
             Connection::Opening(_) => {}
             Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
         }
+    }
+
+    fn reads_after_reset(&self, conn: &Connection) -> bool {
+        // Its last packet decides whether the will is published.
+        matches!(conn, Connection::Mqtt(_))
     }
 
     fn write_deadline(

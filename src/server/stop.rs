@@ -5,9 +5,9 @@ use crate::base::closed::ClosedState;
 use crate::base::config::options::auth::ConnectionType;
 use crate::connections::worker::Message;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// How long a shutdown waits for MQTT connections to close: one that does not read takes longer.
+/// How long a shutdown waits for MQTT connections to close and for their sessions to be stored.
 const MAX_WILL_WAIT: Duration = Duration::from_secs(1);
 
 impl Server {
@@ -51,21 +51,14 @@ impl Server {
 
     /// Closes the MQTT connections while JetStream and links can still take their wills.
     fn close_mqtt_clients(&self) {
-        let open = || {
-            let mut clients = self.clients();
-            clients.retain(|client| {
-                matches!(client.kind, ConnectionType::Mqtt | ConnectionType::MqttWs)
-            });
-            clients
-        };
-        let clients = open();
-        let Some(last) = clients.last().map(|client| client.cid) else { return };
-        clients.iter().for_each(|client| self.close_client(client, ClosedState::ServerShutdown));
-        let until = Instant::now() + MAX_WILL_WAIT;
-        // Clients are ordered by id, and some may have connected again.
-        while open().first().is_some_and(|client| client.cid <= last) && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(5));
+        let Some(idle) = self.mqtt().map(|mqtt| mqtt.stop()) else { return };
+        for client in self.clients() {
+            if matches!(client.kind, ConnectionType::Mqtt | ConnectionType::MqttWs) {
+                self.close_client(&client, ClosedState::ServerShutdown);
+            }
         }
+        // JetStream may be out of reach.
+        let _ = idle.recv_timeout(MAX_WILL_WAIT);
     }
 
     fn hand_over_leadership(&self) {

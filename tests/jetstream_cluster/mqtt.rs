@@ -175,3 +175,46 @@ fn leafnodes_that_extend_a_domain_keep_their_sessions_in_their_own_cluster() {
         assert_eq!(leaves.peers_in(info), [0, 1], "{info}");
     }
 }
+
+/// Three servers that have all served a device, and so know the streams.
+fn start_for_wills() -> Cluster {
+    let cluster = start(3, "js_api_timeout: 10s");
+    expect_retained(&cluster, &[]);
+    cluster
+}
+
+fn with_will(id: &str, delay: u32) -> Hello {
+    Hello::new(id).will(&format!("state/{id}"), "offline", 1, true).will_delay(delay)
+}
+
+#[test]
+fn a_delayed_will_is_cancelled_on_another_server_and_published_at_shutdown() {
+    let mut cluster = start_for_wills();
+    let mut watcher = connect(&cluster, 2, &Hello::clean("watcher"));
+    watcher.subscribe(&[("state/+", 1)]);
+    drop(Device::connect(&cluster[0], &with_will("back", 3)));
+    let back = Device::connect(&cluster[1], &with_will("back", 3));
+    assert!(back.present);
+    drop(Device::connect(&cluster[0], &with_will("gone", 3)));
+    assert_eq!(watcher.receive().topic, "state/gone");
+    let _connected = Device::connect(&cluster[0], &with_will("stopped", 900));
+    cluster.stop(0);
+    let mut topics = std::iter::repeat_with(|| watcher.receive().topic);
+    assert_eq!(topics.find(|topic| topic != "state/gone").as_deref(), Some("state/stopped"));
+}
+
+#[test]
+fn the_will_of_a_connection_precedes_the_messages_of_its_successor_on_another_server() {
+    let cluster = start_for_wills();
+    let mut watcher = connect(&cluster, 2, &Hello::clean("watcher"));
+    watcher.subscribe(&[("state/+", 1)]);
+    // A clean start ends the session, which makes a delayed will due.
+    for (id, delay, clean) in [("a", 0, false), ("b", 0, true), ("c", 900, true)] {
+        let _old = Device::connect(&cluster[0], &with_will(id, delay));
+        let mut new = Device::connect(&cluster[1], &Hello { clean, ..with_will(id, delay) });
+        new.publish(&format!("state/{id}"), 1, true, "online");
+        assert_eq!([watcher.receive().payload, watcher.receive().payload], ["offline", "online"]);
+        new.leave();
+    }
+    expect_retained(&cluster, &["state/a", "state/b", "state/c"].map(|topic| (topic, "online")));
+}

@@ -4,6 +4,7 @@ use super::service::{Cause, Service};
 use super::turn::Io;
 use super::{Core, KIND_DRAIN};
 use crate::Token;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::Shutdown;
 
 /// How often a closing connection's remaining output is looked at, in ticks.
@@ -87,6 +88,13 @@ impl<S: Service> Core<S> {
     pub(super) fn closed_elsewhere(&mut self, service: &mut S, token: Token) {
         let Some(entry) = self.entry(token) else { return };
         let error = entry.egress.take_write_error();
+        if error.as_ref().is_some_and(|error| matches!(error.kind(), BrokenPipe | ConnectionReset))
+            && entry.conn.as_ref().is_some_and(|conn| service.reads_after_reset(conn))
+        {
+            // Nothing more arrives, so reading comes to the end and closes the connection.
+            (entry.readable, entry.read_closed, entry.write_closed) = (true, true, true);
+            return self.make_ready(token);
+        }
         let cause = error.map_or(Cause::SlowConsumerPending, Cause::Write);
         if entry.conn.is_some() {
             self.begin_close(service, token, cause, false);

@@ -104,6 +104,12 @@ pub trait Service: Sized {
     fn hung_up(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, left: &[u8], gone: bool) {
         let _ = (conn, io, left, gone);
     }
+    /// Whether the input that the peer sent before it reset the connection is still to be read.
+    /// Otherwise the first write that fails closes the connection.
+    fn reads_after_reset(&self, conn: &Self::Conn) -> bool {
+        let _ = conn;
+        false
+    }
     /// The write deadline passed; `progress` says whether anything was written in that time.
     fn write_deadline(
         &mut self,

@@ -30,6 +30,8 @@ mod flags {
 pub struct Connect<'a> {
     /// Which version it speaks from now on.
     pub version: Version,
+    /// It is another broker, which sets the high bit of the protocol level of 3.1.1 as Mosquitto does.
+    pub is_bridge: bool,
     /// Clean session of 3.1.1, clean start of 5.
     pub clean: bool,
     /// Seconds; 0 for none.
@@ -70,7 +72,7 @@ impl<'a> Connect<'a> {
     ) -> Result<Connect<'a>, PacketError> {
         check_flags(first, 0)?;
         let mut fields = Fields::new(body);
-        let version = protocol(&mut fields)?;
+        let (version, is_bridge) = protocol(&mut fields)?;
         let flags = fields.byte("flags")?;
         if flags & flags::RESERVED != 0 {
             return Err(PacketError::malformed("connect flags reserved bit not set to 0"));
@@ -93,11 +95,22 @@ impl<'a> Connect<'a> {
             has_user_name.then(|| user_name(fields.bytes("user name")?, version)).transpose()?;
         let password = has_password.then(|| fields.bytes("password")).transpose()?;
         check_end(fields, version)?;
-        Ok(Connect { version, clean, keep_alive, client_id, will, user_name, password, properties })
+        Ok(Connect {
+            version,
+            is_bridge,
+            clean,
+            keep_alive,
+            client_id,
+            will,
+            user_name,
+            password,
+            properties,
+        })
     }
 }
 
-fn protocol(fields: &mut Fields<'_>) -> Result<Version, PacketError> {
+/// Returns the version, and whether the client is a bridge.
+fn protocol(fields: &mut Fields<'_>) -> Result<(Version, bool), PacketError> {
     match fields.bytes("protocol name")? {
         b"MQTT" => {}
         b"MQIsdp" => {
@@ -111,8 +124,9 @@ fn protocol(fields: &mut Fields<'_>) -> Result<Version, PacketError> {
         }
     }
     match fields.byte("protocol level")? {
-        4 => Ok(Version::V311),
-        5 => Ok(Version::V5),
+        4 => Ok((Version::V311, false)),
+        0x84 => Ok((Version::V311, true)),
+        5 => Ok((Version::V5, false)),
         level => {
             let text = format!("unacceptable protocol version of {level}");
             Err(PacketError::new(Reason::UnsupportedProtocolVersion, text)

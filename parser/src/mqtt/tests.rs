@@ -293,6 +293,9 @@ fn topics_and_subjects_stand_for_each_other() {
         ("foo.bar/baz", "foo//bar.baz"),
         ("größe/ü", "größe.ü"),
         ("foo*/bar", "foo*.bar"),
+        ("z/Living room", "z.Living/%20room"),
+        ("*/>/**", "/%2A./%3E.**"),
+        ("a%20b/%20.%20", "a%20b.%20//%20"),
     ];
     for (name, subject) in pairs {
         assert_eq!(topic::to_subject(name).unwrap(), subject, "{name}");
@@ -300,7 +303,7 @@ fn topics_and_subjects_stand_for_each_other() {
     }
     assert_eq!(topic::from_subject("a/b"), "ab", "a slash that stands for nothing");
     assert_eq!(topic::from_subject("foo./"), "foo/");
-    for bad in ["foo/+", "#", "a b", "a\tb", "a\x7f"] {
+    for bad in ["foo/+", "#", "a\r\nb", "a\tb", "a\x7f"] {
         assert!(topic::to_subject(bad).is_err(), "{bad:?}");
     }
 }
@@ -320,8 +323,24 @@ fn filters_have_the_wildcards_of_subjects() {
     for (filter, subject) in pairs {
         assert_eq!(topic::filter_to_subject(filter).unwrap(), subject, "{filter}");
     }
-    assert!(topic::filter_to_subject("a b").is_err());
+    assert!(topic::filter_to_subject("a\nb").is_err());
     assert_eq!(topic::level_above("foo.>"), Some("foo"));
     assert_eq!(topic::level_above(">"), None);
     assert_eq!(topic::level_above("foo.*"), None);
+}
+
+#[test]
+fn every_short_topic_has_a_literal_subject_of_its_own() {
+    let pieces = ["/", ".", " ", "*", ">", "%20", "%2A", "\u{fc}"];
+    let mut names = vec![String::new()];
+    for _ in 0..5 {
+        names =
+            names.iter().flat_map(|name| pieces.map(|piece| format!("{name}{piece}"))).collect();
+        for name in &names {
+            let subject = topic::to_subject(name).unwrap();
+            assert!(crate::line::has_no_separator(subject.as_bytes()), "{name:?}");
+            assert!(subject.split('.').all(|token| !matches!(token, "" | "*" | ">")), "{name:?}");
+            assert_eq!(topic::from_subject(&subject), *name);
+        }
+    }
 }

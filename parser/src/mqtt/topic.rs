@@ -1,15 +1,25 @@
 //! Topics of MQTT and subjects of NATS.
 //!
 //! Topic levels become tokens. A `/` escapes what NATS cannot have in a token: an empty level is `/`, a dot is `//`.
+//! Beyond the reference, a space is `/%20`, and the levels `*` and `>` are `/%2A` and `/%3E`. No other
+//! topic has such a subject, since a single `/` otherwise ends its token.
 
 use super::error::{PacketError, Reason};
 use crate::compat::quote::quote;
 use std::borrow::Cow;
 
+/// What stands for a space in a subject or a queue name.
+pub const SPACE: &str = "/%20";
+const STAR: &str = "/%2A";
+const GREATER: &str = "/%3E";
+/// Each escape, and its character in a topic.
+const ESCAPES: [(&str, char); 5] =
+    [("/.", '/'), ("//", '.'), (SPACE, ' '), (STAR, '*'), (GREATER, '>')];
+
 /// The subject on which messages of a topic are published.
 ///
 /// # Errors
-/// When the topic has wildcards, which are not allowed, or blanks or DEL, which a subject cannot contain.
+/// When the topic has wildcards, or a control character that [`filter_to_subject`] refuses.
 pub fn to_subject(topic: &str) -> Result<Cow<'_, str>, PacketError> {
     if topic.contains(['+', '#']) {
         let text = format!("wildcards not allowed in publish's topic: {}", quote(topic.as_bytes()));
@@ -22,7 +32,7 @@ pub fn to_subject(topic: &str) -> Result<Cow<'_, str>, PacketError> {
 /// level above: see [`level_above`].
 ///
 /// # Errors
-/// Blanks and DEL, which cannot be in a subject.
+/// Tabs, line ends, form feeds and DEL. The standard lets a server refuse control characters.
 pub fn filter_to_subject(filter: &str) -> Result<Cow<'_, str>, PacketError> {
     convert(filter, Reason::TopicFilterInvalid)
 }
@@ -40,24 +50,18 @@ pub fn from_subject(subject: &str) -> Cow<'_, str> {
         return Cow::Borrowed(subject);
     }
     let mut topic = String::with_capacity(subject.len());
-    let mut rest = subject.chars().peekable();
-    while let Some(character) = rest.next() {
-        match character {
-            '.' => topic.push('/'),
-            '/' => match rest.peek() {
-                Some('.') => {
-                    rest.next();
-                    topic.push('/');
-                }
-                Some('/') => {
-                    rest.next();
-                    topic.push('.');
-                }
-                _ => {}
-            },
-            other => topic.push(other),
-        }
+    let mut rest = subject;
+    while let Some((plain, special)) = rest.find(['.', '/']).map(|at| rest.split_at(at)) {
+        topic.push_str(plain);
+        let (len, character) = match ESCAPES.iter().find(|(escape, _)| special.starts_with(escape))
+        {
+            Some((escape, character)) => (escape.len(), Some(*character)),
+            None => (1, special.starts_with('.').then_some('/')),
+        };
+        topic.extend(character);
+        rest = special.get(len..).unwrap_or_default();
     }
+    topic.push_str(rest);
     Cow::Owned(topic)
 }
 
@@ -65,20 +69,25 @@ fn convert(topic: &str, reason: Reason) -> Result<Cow<'_, str>, PacketError> {
     let plain = !topic.bytes().any(|byte| {
         matches!(byte, b'/' | b'.' | b'+' | b'#' | b' ' | b'\t' | b'\n' | b'\r' | 0x0c | 0x7f)
     });
-    if plain {
+    if plain && !matches!(topic, "*" | ">") {
         return Ok(Cow::Borrowed(topic));
     }
     let mut subject = String::with_capacity(topic.len() + 10);
     let mut rest = topic.chars().peekable();
     while let Some(character) = rest.next() {
+        let begins_level = subject.is_empty() || subject.ends_with('.');
+        let ends_level = matches!(rest.peek(), None | Some('/'));
         match character {
-            '/' if subject.is_empty() || subject.ends_with('.') => subject.push_str("/."),
-            '/' if matches!(rest.peek(), None | Some('/')) => subject.push_str("./"),
+            '/' if begins_level => subject.push_str("/."),
+            '/' if ends_level => subject.push_str("./"),
             '/' => subject.push('.'),
             '.' => subject.push_str("//"),
             '+' => subject.push('*'),
             '#' => subject.push('>'),
-            ' ' | '\t' | '\n' | '\r' | '\x0c' | '\x7f' => {
+            '*' if begins_level && ends_level => subject.push_str(STAR),
+            '>' if begins_level && ends_level => subject.push_str(GREATER),
+            ' ' => subject.push_str(SPACE),
+            '\t' | '\n' | '\r' | '\x0c' | '\x7f' => {
                 let text = "character not supported for MQTT topics";
                 return Err(PacketError::new(reason, text));
             }

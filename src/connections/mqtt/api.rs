@@ -23,6 +23,10 @@ pub mod code {
     pub const STREAM_NAME_IN_USE: u16 = 10058;
     /// There is no such stream.
     pub const STREAM_NOT_FOUND: u16 = 10059;
+    /// The last message of the subject is not the expected one.
+    pub const WRONG_LAST_SEQUENCE: u16 = 10071;
+    /// The same, while a cluster is still storing another message of the subject.
+    pub const WRONG_LAST_SEQUENCE_PENDING: u16 = 10164;
     /// The stream rejected a message.
     pub const STORE_FAILED: u16 = 10077;
 }

@@ -91,6 +91,8 @@ enum Stage {
 /// The contents of the client's CONNECT, and values derived from them.
 pub(super) struct Peer {
     pub version: Version,
+    /// Another broker: all its subscriptions are No Local and Retain As Published.
+    pub is_bridge: bool,
     pub client_id: Box<str>,
     pub hash: IdHash,
     start_clean: bool,
@@ -117,7 +119,8 @@ pub(super) struct Will {
     pub retain: bool,
     /// Its properties, as headers.
     pub header: Vec<u8>,
-    pub response: Option<Box<str>>,
+    /// The subject of its response topic.
+    pub reply: Option<Box<str>>,
     pub delay_ms: u64,
 }
 
@@ -140,6 +143,8 @@ pub struct Connection {
     pub(super) has_releases: bool,
     /// At least one subscription has the No Local option.
     pub(super) has_no_local: bool,
+    /// Live messages of finished SUBSCRIBEs are held back behind retained ones that wait for the window.
+    pub(super) holds_live: bool,
     /// The count of JetStream confirmations at the last timer check; `None` if the timer is not armed.
     confirmed: Option<u32>,
     pub(super) trace: bool,
@@ -170,6 +175,7 @@ impl Connection {
             has_consumers: false,
             has_releases: false,
             has_no_local: false,
+            holds_live: false,
             confirmed: None,
             trace: false,
         }
@@ -420,6 +426,7 @@ impl Connection {
         }
         let names = self.hub.names(&server.options(), self.client.account());
         self.peer = Some(Box::new(Peer::new(&connect, client_id, assigned, will, names)));
+        self.has_no_local = connect.is_bridge;
         self.stage = Stage::LogsIn;
         let password = String::from_utf8_lossy(connect.password.unwrap_or_default()).into_owned();
         let credentials = ConnectOptions {
@@ -465,6 +472,7 @@ impl Connection {
             start_clean: peer.start_clean,
             ends: peer.ends,
             expiry: peer.expiry,
+            has_will: peer.version == Version::V5 && peer.will.is_some(),
         };
         io.pause();
         if !self.command(Work::Connect(connect)) {
@@ -527,6 +535,11 @@ impl Connection {
                 let reason = Reason::ServerUnavailable;
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
+            Outcome::Superseded => {
+                if let Some(peer) = &mut self.peer {
+                    peer.will = None;
+                }
+            }
             Outcome::Flapping => {
                 self.say_end(io, Reason::ServerBusy);
                 self.client.close(io, ClosedState::DuplicateClientId);
@@ -582,9 +595,6 @@ impl Connection {
             _ => None,
         });
         if let Some(peer) = &mut self.peer {
-            if !disconnect.sends_will() {
-                peer.will = None;
-            }
             match expiry {
                 Some(seconds) if peer.ends && seconds > 0 => {
                     let text = "session expiry cannot be set by DISCONNECT";
@@ -592,6 +602,9 @@ impl Connection {
                 }
                 Some(seconds) => peer.set_expiry(seconds),
                 None => {}
+            }
+            if !disconnect.sends_will() {
+                peer.will = None;
             }
         }
         self.stage = Stage::Ends;
@@ -614,8 +627,8 @@ impl Connection {
             (Some(peer), Stage::Open) => peer.keep_alive_ms,
             _ => return,
         };
-        if self.client.take_was_throttled() {
-            // The client is not idle: a rate limit is delaying its packets.
+        if self.client.take_was_throttled() || self.is_waiting() {
+            // The client is not idle: a rate limit or JetStream is delaying its packets.
             self.last_input = io.now;
         }
         let idle = io.now.saturating_sub(self.last_input);
@@ -663,9 +676,9 @@ impl Connection {
     }
 
     /// The client has hung up while the connection is paused.
-    pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
+    pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8]) {
         // If packets that the client sent before it hung up remain, handle them first.
-        if left.is_empty() || gone {
+        if left.is_empty() {
             self.stage = Stage::Ends;
             self.client.close(io, ClosedState::ClientClosed);
         }
@@ -697,7 +710,7 @@ impl Connection {
             // As in the reference, a 3.1.1 client's will is not sent when a new connection replaces it.
             if !(replaced && session.version == Version::V311) {
                 leave.will = self.send_will(tools, io);
-                // A shutdown takes the will for published once this connection is gone.
+                // The session engine takes the will for published once this connection has left.
                 io.hand_over_others();
             }
         }
@@ -734,6 +747,7 @@ impl Peer {
         let is_v5 = connect.version == Version::V5;
         let mut peer = Peer {
             version: connect.version,
+            is_bridge: connect.is_bridge,
             hash: IdHash::of(&client_id),
             client_id,
             start_clean: connect.clean,

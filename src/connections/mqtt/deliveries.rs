@@ -11,14 +11,17 @@
 //! Invariants: an id belongs to one packet at a time; packets queued because the client's in-flight window is full
 //! are sent in order as it acknowledges.
 
+use super::message::seconds_left;
 use parser::mqtt::PacketId;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it after `ack_wait`.
-const MAX_WAITING_BYTES: usize = 1024 * 1024;
+const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
+/// About what a queued packet takes besides its bytes: its entries and its ack subject.
+const WAITING_OVERHEAD_BYTES: usize = 256;
 
 /// Identifies a JetStream delivery by consumer and stream sequence.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Source {
     /// A hash of the consumer's name.
     pub consumer: u64,
@@ -54,12 +57,35 @@ struct Releasing {
 }
 
 /// An encoded PUBLISH packet that waits for room in the in-flight window.
-struct Waiting {
-    source: Source,
-    ack: Box<[u8]>,
-    packet: Vec<u8>,
+pub struct Waiting {
+    /// The whole packet.
+    pub packet: Vec<u8>,
     /// The offset of the packet id in `packet`.
-    id_at: usize,
+    pub id_at: usize,
+    /// When the message expires, in milliseconds since the epoch.
+    pub expires_at: Option<u64>,
+    /// The offset of the expiry interval in `packet`, if it has one.
+    pub expiry_at: Option<usize>,
+}
+
+impl Waiting {
+    fn bytes(&self) -> usize {
+        self.packet.len() + WAITING_OVERHEAD_BYTES
+    }
+
+    /// Appends the packet with its id, and with what is left of its expiry interval.
+    fn put(mut self, id: PacketId, now: u64, out: &mut Vec<u8>) {
+        let mut set = |at: usize, bytes: &[u8]| {
+            if let Some(place) = self.packet.get_mut(at..at + bytes.len()) {
+                place.copy_from_slice(bytes);
+            }
+        };
+        set(self.id_at, &id.get().to_be_bytes());
+        if let (Some(at), Some(expires_at)) = (self.expiry_at, self.expires_at) {
+            set(at, &seconds_left(expires_at, now).to_be_bytes());
+        }
+        out.extend_from_slice(&self.packet);
+    }
 }
 
 /// What the caller must do with an offered message.
@@ -80,7 +106,12 @@ pub struct Deliveries {
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
-    waiting: VecDeque<Waiting>,
+    /// Retained messages have no source.
+    waiting: VecDeque<(Option<Source>, Waiting)>,
+    /// The ack subject of each source in `waiting`.
+    waiting_acks: BTreeMap<Source, Box<[u8]>>,
+    /// The ack subjects of messages that expired while they waited.
+    expired: Vec<Box<[u8]>>,
     waiting_bytes: usize,
     /// The most unacknowledged packets that the client accepts.
     limit: usize,
@@ -131,8 +162,8 @@ impl Deliveries {
                 sent.ack = ack.into();
                 return if self.strict { Offer::Known } else { Offer::Send(*id) };
             }
-            if let Some(waiting) = self.waiting.iter_mut().find(|w| w.source == source) {
-                waiting.ack = ack.into();
+            if let Some(waiting) = self.waiting_acks.get_mut(&source) {
+                *waiting = ack.into();
                 return Offer::Known;
             }
             if self.releasing.values().any(|releasing| releasing.source == Some(source)) {
@@ -144,61 +175,81 @@ impl Deliveries {
         }
         match self.free_id(source.first_id()) {
             Some(id) => {
-                self.send(id, source, ack.into());
+                self.send(id, Some(source), ack.into());
                 Offer::Send(id)
             }
             None => Offer::Wait,
         }
     }
 
-    fn send(&mut self, id: PacketId, source: Source, ack: Box<[u8]>) {
-        self.sent.insert(id, Sent { source: Some(source), ack, abandoned: false });
+    fn send(&mut self, id: PacketId, source: Option<Source>, ack: Box<[u8]>) {
+        self.sent.insert(id, Sent { source, ack, abandoned: false });
         self.check_invariants();
     }
 
-    /// Queues a packet after [`Offer::Wait`]. `id_at` is the offset at which its id will be written.
-    pub fn wait(&mut self, source: Source, ack: &[u8], packet: Vec<u8>, id_at: usize) {
-        if self.waiting_bytes + packet.len() > MAX_WAITING_BYTES && !self.waiting.is_empty() {
-            return;
-        }
-        self.waiting_bytes += packet.len();
-        self.waiting.push_back(Waiting { source, ack: ack.into(), packet, id_at });
+    fn has_room_for(&self, waiting: &Waiting) -> bool {
+        self.waiting.is_empty() || self.waiting_bytes + waiting.bytes() <= MAX_WAITING_BYTES
+    }
+
+    fn push(&mut self, source: Option<Source>, waiting: Waiting) {
+        self.waiting_bytes += waiting.bytes();
+        self.waiting.push_back((source, waiting));
         self.check_invariants();
+    }
+
+    /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it could be the last.
+    pub fn wait(&mut self, source: Source, ack: &[u8], waiting: Waiting) {
+        if self.has_room_for(&waiting) && self.waiting_acks.insert(source, ack.into()).is_none() {
+            self.push(Some(source), waiting);
+        }
+    }
+
+    /// Queues a retained message for [`Deliveries::take_waiting`]. Returns `false` if the queue is full.
+    pub fn wait_retained(&mut self, waiting: Waiting) -> bool {
+        let has_room = self.has_room_for(&waiting);
+        if has_room {
+            self.push(None, waiting);
+        }
+        has_room
+    }
+
+    /// Whether a retained message is queued.
+    pub fn has_waiting_retained(&self) -> bool {
+        self.waiting.len() > self.waiting_acks.len()
+    }
+
+    /// Returns the ack subjects of the messages that [`Deliveries::take_waiting`] found expired.
+    pub fn take_expired(&mut self) -> Vec<Box<[u8]>> {
+        std::mem::take(&mut self.expired)
     }
 
     /// Appends the queued packets that now fit the window. Hand them over and call again until it returns `false`;
-    /// until then, new messages queue behind them.
-    pub fn take_waiting(&mut self, out: &mut Vec<u8>) -> bool {
+    /// until then, new messages queue behind them. `now` is in milliseconds since the epoch.
+    pub fn take_waiting(&mut self, out: &mut Vec<u8>, now: u64) -> bool {
         let before = out.len();
         while !self.is_full()
-            && let Some(first) = self.waiting.front()
-            && let Some(id) = self.free_id(first.source.first_id())
-            && let Some(Waiting { source, ack, mut packet, id_at }) = self.waiting.pop_front()
+            && let Some((source, _)) = self.waiting.front()
+            && let Some(id) =
+                self.free_id(source.map_or(self.last_own.wrapping_add(1), Source::first_id))
+            && let Some((source, waiting)) = self.waiting.pop_front()
         {
-            self.waiting_bytes -= packet.len();
-            if let Some(place) = packet.get_mut(id_at..id_at + 2) {
-                place.copy_from_slice(&id.get().to_be_bytes());
+            self.waiting_bytes -= waiting.bytes();
+            let ack = source.and_then(|source| self.waiting_acks.remove(&source));
+            if waiting.expires_at.is_some_and(|at| at <= now) {
+                self.expired.extend(ack);
+                continue;
             }
-            out.extend_from_slice(&packet);
-            self.send(id, source, ack);
+            if source.is_none() {
+                self.last_own = id.get();
+            }
+            waiting.put(id, now, out);
+            self.send(id, source, ack.unwrap_or_default());
         }
         if self.waiting.is_empty() {
             self.waiting = VecDeque::new();
         }
         self.catching_up = out.len() > before;
         self.catching_up
-    }
-
-    /// Allocates an id for a retained message, which comes from no consumer. Returns `None` if the window is full.
-    pub fn send_own(&mut self) -> Option<PacketId> {
-        if self.is_full() {
-            return None;
-        }
-        let id = self.free_id(self.last_own.wrapping_add(1))?;
-        self.last_own = id.get();
-        self.sent.insert(id, Sent { source: None, ack: Box::default(), abandoned: false });
-        self.check_invariants();
-        Some(id)
     }
 
     /// Handles a PUBACK, or the client's refusal of a PUBLISH. Returns the JetStream ack subject, which may be
@@ -240,8 +291,12 @@ impl Deliveries {
             sent.ack = Box::default();
             self.abandoned += 1;
         }
-        self.waiting.retain(|waiting| waiting.source.consumer != consumer);
-        self.waiting_bytes = self.waiting.iter().map(|waiting| waiting.packet.len()).sum();
+        let its = Source { consumer, sequence: 0 }..=Source { consumer, sequence: u64::MAX };
+        if self.waiting_acks.range(its).next().is_some() {
+            self.waiting.retain(|(source, _)| !is_its(source));
+            self.waiting_acks.retain(|source, _| source.consumer != consumer);
+            self.waiting_bytes = self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum();
+        }
         self.check_invariants();
     }
 
@@ -251,7 +306,9 @@ impl Deliveries {
         let sent = std::mem::take(&mut self.sent)
             .into_values()
             .filter_map(|sent| Some((sent.source?.sequence, sent.ack)));
-        let waiting = self.waiting.drain(..).map(|waiting| (waiting.source.sequence, waiting.ack));
+        let waiting = std::mem::take(&mut self.waiting_acks)
+            .into_iter()
+            .map(|(source, ack)| (source.sequence, ack));
         let mut open: Vec<_> = sent.chain(waiting).filter(|(_, ack)| !ack.is_empty()).collect();
         open.sort_by_key(|(sequence, _)| *sequence);
         let released =
@@ -264,10 +321,12 @@ impl Deliveries {
 
     /// Panics if the state is inconsistent; only in debug builds.
     pub fn check_invariants(&self) {
-        if cfg!(debug_assertions) && self.sent.len() < 64 {
+        if cfg!(debug_assertions) && self.sent.len() + self.waiting.len() < 128 {
             let abandoned = self.sent.values().filter(|sent| sent.abandoned).count();
             assert_eq!(self.abandoned, abandoned);
-            let waiting: usize = self.waiting.iter().map(|waiting| waiting.packet.len()).sum();
+            let waiting: usize = self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum();
+            let sources = self.waiting.iter().filter(|(source, _)| source.is_some());
+            assert_eq!(sources.count(), self.waiting_acks.len());
             assert_eq!(self.waiting_bytes, waiting);
             assert!(self.sent.keys().all(|id| !self.releasing.contains_key(id)));
         }
@@ -287,6 +346,10 @@ mod tests {
 
     fn id(number: u16) -> PacketId {
         PacketId::new(number).unwrap()
+    }
+
+    fn waiting(packet: Vec<u8>) -> Waiting {
+        Waiting { packet, id_at: 1, expires_at: None, expiry_at: None }
     }
 
     fn sent(offer: Offer) -> PacketId {
@@ -328,14 +391,14 @@ mod tests {
         let first = sent(deliveries.offer(at(FOO, 1), 1, b"1"));
         for sequence in [2, 3] {
             assert_eq!(deliveries.offer(at(BAR, sequence), 1, b"x"), Offer::Wait);
-            deliveries.wait(at(BAR, sequence), b"x", vec![sequence as u8, 0, 0], 1);
+            deliveries.wait(at(BAR, sequence), b"x", waiting(vec![sequence as u8, 0, 0]));
         }
         assert_eq!(deliveries.offer(at(BAR, 2), 2, b"y"), Offer::Known);
         let mut out = Vec::new();
-        assert!(!deliveries.take_waiting(&mut out) && out.is_empty());
+        assert!(!deliveries.take_waiting(&mut out, 0) && out.is_empty());
         deliveries.acked(first);
         assert_eq!(deliveries.offer(at(FOO, 9), 1, b"z"), Offer::Wait, "others come first");
-        assert!(deliveries.take_waiting(&mut out));
+        assert!(deliveries.take_waiting(&mut out, 0));
         let [2, high, low] = out[..] else { panic!("{out:?}") };
         let second = id(u16::from_be_bytes([high, low]));
         assert_eq!(deliveries.acked(second).as_deref(), Some(&b"y"[..]));
@@ -346,11 +409,16 @@ mod tests {
         let mut deliveries = Deliveries::new(1, false);
         deliveries.offer(at(FOO, 1), 1, b"1");
         for sequence in 2..100 {
-            deliveries.wait(at(FOO, sequence), b"x", vec![0; 64 * 1024], 0);
+            deliveries.wait(
+                at(FOO, sequence),
+                b"x",
+                waiting(vec![0; MAX_WAITING_BYTES / 16 - WAITING_OVERHEAD_BYTES]),
+            );
         }
         assert_eq!(deliveries.waiting.len(), 16);
+        assert!(!deliveries.wait_retained(waiting(vec![0; 3])));
         let mut large = Deliveries::new(1, false);
-        large.wait(at(FOO, 2), b"x", vec![0; 2 * MAX_WAITING_BYTES], 0);
+        large.wait(at(FOO, 2), b"x", waiting(vec![0; 2 * MAX_WAITING_BYTES]));
         assert_eq!(large.waiting.len(), 1, "one may be larger than all");
     }
 
@@ -383,7 +451,7 @@ mod tests {
     fn ended_subscriptions_make_room_but_keep_their_ids() {
         let mut deliveries = Deliveries::new(1, false);
         let first = sent(deliveries.offer(at(FOO, 1), 1, b"1"));
-        deliveries.wait(at(FOO, 2), b"2", vec![0; 3], 1);
+        deliveries.wait(at(FOO, 2), b"2", waiting(vec![0; 3]));
         deliveries.abandon(FOO);
         let second = sent(deliveries.offer(at(FOO, 1), 1, b"3"));
         assert_ne!(first, second);
@@ -398,8 +466,8 @@ mod tests {
         let third = sent(deliveries.offer(at(FOO, 3), 1, b"3"));
         deliveries.received(third);
         deliveries.release(third, b"release");
-        deliveries.send_own();
-        deliveries.wait(at(FOO, 6), b"6", vec![0; 3], 1);
+        deliveries.wait_retained(waiting(vec![0; 3]));
+        deliveries.wait(at(FOO, 6), b"6", waiting(vec![0; 3]));
         let open: Vec<Vec<u8>> = deliveries.give_back().into_iter().map(Vec::from).collect();
         assert_eq!(open, [&b"release"[..], b"2", b"5", b"6"]);
         assert!(deliveries.give_back().is_empty());
@@ -408,10 +476,23 @@ mod tests {
     #[test]
     fn retained_messages_have_ids_that_are_free() {
         let mut deliveries = Deliveries::new(2, false);
-        let first = deliveries.send_own().unwrap();
-        let second = deliveries.send_own().unwrap();
-        assert_ne!(first, second);
-        assert_eq!(deliveries.send_own(), None);
-        assert_eq!(deliveries.acked(first).as_deref(), Some(&b""[..]));
+        assert!((0..3).all(|_| deliveries.wait_retained(waiting(vec![9; 3]))));
+        let mut out = Vec::new();
+        deliveries.take_waiting(&mut out, 0);
+        assert_eq!(out, [9, 0, 1, 9, 0, 2]);
+        assert!(deliveries.has_waiting_retained());
+        assert_eq!(deliveries.acked(id(1)).as_deref(), Some(&b""[..]));
+    }
+
+    #[test]
+    fn the_time_in_the_queue_counts_against_the_expiry_interval() {
+        let mut deliveries = Deliveries::new(1, true);
+        for (sequence, expires_at) in [(1, Some(1_000)), (2, Some(7_500))] {
+            let packet = Waiting { expires_at, expiry_at: Some(3), ..waiting(vec![9; 7]) };
+            deliveries.wait(at(FOO, sequence), b"ack", packet);
+        }
+        let mut out = Vec::new();
+        deliveries.take_waiting(&mut out, 1_000);
+        assert_eq!((&out[3..], deliveries.take_expired().len()), (&[0, 0, 0, 7][..], 1));
     }
 }

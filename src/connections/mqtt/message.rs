@@ -11,6 +11,7 @@
 //!
 //! A user property becomes a header of its own, as NATS applications expect. One that is not a valid header, or has
 //! a name reserved for servers, is encoded in `Nmqtt-User-Property`.
+//! Another property whose value a header cannot hold becomes `Nmqtt-Encoded:<header name>.<base64>`.
 
 pub use crate::core::peers::mqtt::{Published, published};
 
@@ -19,6 +20,7 @@ use data_encoding::BASE64;
 use parser::encode::Decimal;
 use parser::headers::{self, VERSION_LINE};
 use parser::mqtt::{Properties, Property, publish_flags};
+use std::borrow::Cow;
 
 const SUBJECT: &[u8] = b"Nmqtt-Subject";
 const MAPPED: &[u8] = b"Nmqtt-Mapped";
@@ -29,12 +31,13 @@ const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
 const RESPONSE_TOPIC: &[u8] = b"Nmqtt-Response-Topic";
 const CORRELATION: &[u8] = b"Nmqtt-Correlation-Data";
 const USER_PROPERTY: &[u8] = b"Nmqtt-User-Property";
+const ENCODED: &[u8] = b"Nmqtt-Encoded";
 /// Identifies the publisher, for No Local subscriptions.
 const PUBLISHER: &[u8] = b"Nmqtt-Publisher";
 /// Prefixes of header names that are reserved for servers.
 const RESERVED: [&[u8]; 2] = [b"Nmqtt-", b"Nats-"];
 /// Bytes of the header of a message that has nothing but its QoS.
-pub const PLAIN_HEADER_BYTES: usize = START.len() + 5;
+const PLAIN_HEADER_BYTES: usize = START.len() + 5;
 
 /// The header contents other than QoS and flags.
 #[derive(Clone, Copy, Debug, Default)]
@@ -113,7 +116,9 @@ pub fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
     out.extend_from_slice(extra.lines);
     for property in extra.properties.iter() {
         match property {
-            Property::PayloadFormatIndicator(true) => put(out, PAYLOAD_FORMAT, b"1"),
+            Property::PayloadFormatIndicator(is_text) => {
+                put(out, PAYLOAD_FORMAT, if is_text { b"1" } else { b"0" });
+            }
             Property::MessageExpiryInterval(seconds) => {
                 put(out, EXPIRY, Decimal::new(u64::from(seconds)).as_bytes());
             }
@@ -122,7 +127,7 @@ pub fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
                 put_text(out, RESPONSE_TOPIC, topic);
             }
             Property::CorrelationData(data) => {
-                put(out, CORRELATION, BASE64.encode(data).as_bytes());
+                put_text(out, CORRELATION, &BASE64.encode(data));
             }
             Property::UserProperty(name, value) => put_user_property(out, name, value),
             _ => {}
@@ -130,11 +135,43 @@ pub fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
     }
 }
 
-/// Appends a text header, unless the text contains a line break.
+/// Whether a reader of a header gets this value back unchanged.
+fn is_header_value(text: &str) -> bool {
+    !text.is_empty() && !text.contains(['\r', '\n']) && text.trim() == text
+}
+
+/// Appends a header, encoded if necessary.
 fn put_text(out: &mut Vec<u8>, name: &[u8], text: &str) {
-    if !text.contains(['\r', '\n']) {
-        put(out, name, text.as_bytes());
+    if is_header_value(text) {
+        return put(out, name, text.as_bytes());
     }
+    put(out, ENCODED, &[name, b".", BASE64.encode(text.as_bytes()).as_bytes()].concat());
+}
+
+/// Whether a packet can hold this string.
+fn is_mqtt_string(text: &str) -> bool {
+    u16::try_from(text.len()).is_ok() && !text.contains('\0')
+}
+
+fn decode_text(encoded: &str) -> Option<String> {
+    String::from_utf8(BASE64.decode(encoded.as_bytes()).ok()?).ok().filter(|it| is_mqtt_string(it))
+}
+
+/// The fields that are text, as they were given to [`put_text`].
+fn text_fields(header: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)> {
+    headers::fields(header).filter_map(|(name, value)| {
+        let text = std::str::from_utf8(value).ok()?;
+        if name != ENCODED {
+            return Some((name, text.into()));
+        }
+        let (name, encoded) = text.split_once('.')?;
+        Some((name.as_bytes(), decode_text(encoded)?.into()))
+    })
+}
+
+/// Whether there is no header, or one with nothing but the QoS.
+pub fn is_plain(header: &[u8]) -> bool {
+    header.is_empty() || (header.len() <= PLAIN_HEADER_BYTES && header.starts_with(START))
 }
 
 fn put_user_property(out: &mut Vec<u8>, name: &str, value: &str) {
@@ -144,8 +181,7 @@ fn put_user_property(out: &mut Vec<u8>, name: &str, value: &str) {
     let is_header = !name.is_empty()
         && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
         && !RESERVED.into_iter().any(is_reserved)
-        && !value.contains(['\r', '\n'])
-        && value.trim() == value;
+        && is_header_value(value);
     if is_header {
         return put(out, name.as_bytes(), value.as_bytes());
     }
@@ -197,38 +233,51 @@ pub fn expiry(header: &[u8]) -> Option<u64> {
     std::str::from_utf8(headers::get(header, EXPIRY)?).ok()?.parse().ok()
 }
 
+/// When a message that was stored at `stored_ms` expires, in milliseconds since the epoch.
+pub fn expires_at(header: &[u8], stored_ms: u64) -> Option<u64> {
+    expiry(header).map(|seconds| stored_ms.saturating_add(seconds.saturating_mul(1000)))
+}
+
+/// The expiry interval that is left at `now`, in seconds.
+pub fn seconds_left(expires_at: u64, now: u64) -> u32 {
+    u32::try_from(expires_at.saturating_sub(now).div_ceil(1000)).unwrap_or(u32::MAX)
+}
+
 /// The response topic among the headers.
-pub fn response_topic(header: &[u8]) -> Option<&str> {
-    std::str::from_utf8(headers::get(header, RESPONSE_TOPIC)?).ok()
+pub fn response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
+    if is_plain(header) {
+        return None;
+    }
+    text_fields(header).find(|(name, _)| *name == RESPONSE_TOPIC).map(|(_, topic)| topic)
 }
 
 /// Calls `give` with each MQTT 5 property in the header, except expiry and response topic.
 pub fn properties(header: &[u8], mut give: impl FnMut(Property<'_>)) {
-    if !header.starts_with(VERSION_LINE) || header.len() == PLAIN_HEADER_BYTES {
-        return;
-    }
-    for (name, value) in headers::fields(header) {
-        let Ok(text) = std::str::from_utf8(value) else { continue };
-        if name == PAYLOAD_FORMAT {
-            give(Property::PayloadFormatIndicator(text == "1"));
-        } else if name == CONTENT_TYPE {
-            give(Property::ContentType(text));
-        } else if name == CORRELATION {
-            if let Ok(data) = BASE64.decode(value) {
-                give(Property::CorrelationData(&data));
+    // A device's own properties with reserved names are encoded, so such headers are the server's.
+    let is_from_device = published(header).is_some() || super::retained::is_retained(header);
+    for (name, text) in text_fields(header) {
+        match name {
+            PAYLOAD_FORMAT => give(Property::PayloadFormatIndicator(text == "1")),
+            CORRELATION => {
+                if let Ok(data) = BASE64.decode(text.as_bytes()) {
+                    give(Property::CorrelationData(&data));
+                }
             }
-        } else if name == USER_PROPERTY {
-            let decode = |text: &str| String::from_utf8(BASE64.decode(text.as_bytes()).ok()?).ok();
-            let parts = text.split_once('.');
-            if let Some((name, value)) = parts.and_then(|(n, v)| Some((decode(n)?, decode(v)?))) {
-                give(Property::UserProperty(&name, &value));
+            USER_PROPERTY => {
+                if let Some((name, value)) = text.split_once('.')
+                    && let (Some(name), Some(value)) = (decode_text(name), decode_text(value))
+                {
+                    give(Property::UserProperty(&name, &value));
+                }
             }
-        } else if !name.starts_with(b"Nmqtt-")
-            && !text.contains('\0')
-            && let Ok(name) = std::str::from_utf8(name)
-            && !name.contains('\0')
-        {
-            give(Property::UserProperty(name, text));
+            _ if !is_mqtt_string(&text) => {}
+            CONTENT_TYPE => give(Property::ContentType(&text)),
+            _ if name.starts_with(b"Nmqtt-") || (is_from_device && name.starts_with(b"Nats-")) => {}
+            _ => {
+                if let Some(name) = std::str::from_utf8(name).ok().filter(|it| is_mqtt_string(it)) {
+                    give(Property::UserProperty(name, &text));
+                }
+            }
         }
     }
 }

@@ -688,14 +688,17 @@ impl Connection {
             return self.refuse_packet(io, &PacketError::new(Reason::UnspecifiedError, text));
         };
         let lines = message::property_lines(&header);
-        let response = message::response_topic(&header).and_then(|topic| to_subject(topic).ok());
+        let response = message::response_topic(&header);
+        let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let hash = self.session.as_ref().map(|session| session.hash.to_string());
+        // The streams of other domains get the message too, and may know this client id and sequence.
+        let time: String = staged.time.chars().filter(char::is_ascii_digit).collect();
         let publication = Publication {
             published,
             payload: &payload,
             extra: MessageProperties { lines: &lines, ..MessageProperties::default() },
             reply: response.as_deref().unwrap_or_default().as_bytes(),
-            message_id: Some(format!("{}.{}", hash.unwrap_or_default(), staged.seq)),
+            message_id: Some(format!("{}.{}.{time}", hash.unwrap_or_default(), staged.seq)),
             is_delivered: !self.hub.releases.is_first(self.client.account().id, staged),
         };
         self.staged.released.push((id.get(), staged.seq));
@@ -731,8 +734,25 @@ impl Connection {
     /// Sends the packets that were waiting for room in the in-flight window.
     pub(super) fn catch_up(&mut self, io: &mut Io<'_>) {
         let Some(session) = self.session.clone() else { return };
-        while session.has_deliveries() && session.deliveries().take_waiting(io.reply()) {
+        let now = io.stager.wall_nanos / 1_000_000;
+        while session.has_deliveries() && session.deliveries().take_waiting(io.reply(), now) {
             io.hand_over_now();
+        }
+        self.release_live(io);
+    }
+
+    /// Uses the room that an acknowledgement has made in the window. `ack` is the ack subject of its delivery.
+    fn window_opened(
+        &mut self,
+        tools: &mut ReactorContext<'_>,
+        io: &mut Io<'_>,
+        ack: Option<Box<[u8]>>,
+    ) {
+        self.catch_up(io);
+        let Some(session) = &self.session else { return };
+        let expired = session.deliveries().take_expired();
+        for ack in ack.into_iter().chain(expired) {
+            self.acked(tools, io, &ack);
         }
     }
 
@@ -748,10 +768,7 @@ impl Connection {
         }
         let Some(session) = &self.session else { return };
         let to = session.deliveries().acked(ack.packet_id);
-        if let Some(to) = to {
-            self.acked(tools, io, &to);
-        }
-        self.catch_up(io);
+        self.window_opened(tools, io, to);
     }
 
     /// Handles a PUBREC: the client has received or refused a QoS 2 message.
@@ -800,10 +817,7 @@ impl Connection {
         }
         let Some(session) = &self.session else { return };
         let to = session.deliveries().completed(ack.packet_id);
-        if let Some(to) = to {
-            self.acked(tools, io, &to);
-        }
-        self.catch_up(io);
+        self.window_opened(tools, io, to);
     }
 
     // ---- the will ----
@@ -813,13 +827,16 @@ impl Connection {
         let Some(will) = &connect.will else { return Ok(None) };
         to_subject(will.topic)?;
         let mut header = Vec::new();
-        let extra =
-            MessageProperties { properties: will.properties, ..MessageProperties::default() };
+        let extra = MessageProperties {
+            properties: will.properties,
+            response_topic: true,
+            ..MessageProperties::default()
+        };
         message::put_extra(&mut header, &extra);
         let (mut response, mut delay_ms) = (None, 0);
         for property in will.properties.iter() {
             match property {
-                Property::ResponseTopic(topic) => response = Some(topic.into()),
+                Property::ResponseTopic(topic) => response = Some(to_subject(topic)?.into()),
                 Property::WillDelayInterval(seconds) => delay_ms = u64::from(seconds) * 1000,
                 _ => {}
             }
@@ -830,7 +847,7 @@ impl Connection {
             qos: will.qos,
             retain: will.retain,
             header,
-            response,
+            reply: response,
             delay_ms,
         })))
     }
@@ -857,7 +874,6 @@ impl Connection {
         let waits = will.delay_ms > 0 && !peer.ends;
         self.target.begin(&self.client);
         self.target.set(&will.topic, || tools.fanout.random_bits()).ok()?;
-        let reply = will.response.as_deref().and_then(|topic| to_subject(topic).ok());
         let published = Published { qos: will.qos, retain: will.retain };
         let extra = MessageProperties { lines: &will.header, ..MessageProperties::default() };
         if waits {
@@ -867,7 +883,7 @@ impl Connection {
             published,
             payload: &will.payload,
             extra,
-            reply: reply.as_deref().unwrap_or_default().as_bytes(),
+            reply: will.reply.as_deref().unwrap_or_default().as_bytes(),
             message_id: None,
             is_delivered: false,
         };
@@ -892,14 +908,22 @@ impl Connection {
             return None;
         }
         let (subject, body) = (&self.target.subject, &will.payload);
-        let checked = read_permissions::Published { subject, reply: b"", header: &header, body };
-        if !self.client.may_publish(subject) || self.client.check_request(checked).is_err() {
+        let reply = will.reply.as_deref().unwrap_or_default().as_bytes();
+        let checked = read_permissions::Published { subject, reply, header: &header, body };
+        if !self.client.may_publish(subject)
+            || is_reserved_reply(reply)
+            || self.client.check_request(checked).is_err()
+        {
             return None;
         }
         let payload = will.payload.to_vec();
         let subject = text(&self.target.subject);
-        let message =
-            |subject| Prepared { subject, header: header.clone(), payload: payload.clone() };
+        let message = |subject| Prepared {
+            subject,
+            reply: String::new(),
+            header: header.clone(),
+            payload: payload.clone(),
+        };
         let mut messages = Vec::new();
         if published.retain {
             let mut header = Vec::new();
@@ -912,12 +936,12 @@ impl Connection {
             };
             new.put_header(&mut header, payload.is_empty());
             let subject = format!("{RETAINED_PREFIX}{subject}");
-            messages.push(Prepared { subject, header, payload: payload.clone() });
+            messages.push(Prepared { header, ..message(subject) });
         }
         if published.qos > QoS::AtMostOnce {
             messages.push(message(text(&self.target.stored)));
         }
-        messages.push(message(subject));
+        messages.push(Prepared { reply: text(reply), ..message(subject) });
         Some(DelayedWill { after_ms: will.delay_ms, messages })
     }
 }

@@ -4,7 +4,7 @@
 //! messages with QoS 0, JetStream's thread for the others and for acknowledgements.
 
 use super::connection::Event;
-use super::deliveries::{Offer, Source};
+use super::deliveries::{Offer, Source, Waiting};
 use super::message::{self, Published};
 use super::names::MESSAGES_PREFIX;
 use super::retained::Retained;
@@ -94,6 +94,12 @@ impl Filter {
         self.identifier.load(Ordering::Relaxed)
     }
 
+    /// Whether a stored message is not for this subscription of the session, although it matches.
+    fn excludes(&self, session: &Session, subject: &[u8], header: &[u8]) -> bool {
+        (self.reserved && subject.first() == Some(&b'$'))
+            || (self.has(NO_LOCAL) && message::is_published_by(header, session.hash.as_bytes()))
+    }
+
     fn has(&self, option: u8) -> bool {
         self.options.load(Ordering::Relaxed) & option != 0
     }
@@ -138,8 +144,8 @@ struct Outgoing<'a> {
     /// The reply subject, or empty.
     reply: &'a [u8],
     identifier: u32,
-    /// Seconds since it was published.
-    age: u64,
+    /// What is left of its expiry interval, in seconds.
+    expiry: Option<u32>,
 }
 
 impl Outgoing<'_> {
@@ -174,20 +180,32 @@ impl Outgoing<'_> {
         Some((out.len() - start).saturating_sub(behind + 2))
     }
 
+    /// Encodes the whole packet for the queue; `None` as for [`Outgoing::put`].
+    fn to_waiting(
+        &self,
+        session: &Session,
+        payload: &[u8],
+        expires_at: Option<u64>,
+    ) -> Option<Waiting> {
+        let mut packet = Vec::new();
+        let id_at = self.put(session, &mut packet, payload.len())?;
+        // The expiry interval is the first property.
+        let properties =
+            packet.get(id_at + 2..).filter(|it| self.expiry.is_some() && !it.is_empty());
+        let expiry_at = properties.map(|properties| id_at + 2 + length_bytes(properties) + 1);
+        packet.extend_from_slice(payload);
+        Some(Waiting { packet, id_at, expires_at, expiry_at })
+    }
+
     fn put_properties(&self, out: &mut Vec<u8>) {
-        let mut own = Vec::new();
+        let mut own = Vec::from_iter(self.expiry.map(Property::MessageExpiryInterval));
         if self.identifier > 0 {
             own.push(Property::SubscriptionIdentifier(self.identifier));
         }
-        if let Some(expiry) = message::expiry(self.header) {
-            let left = u32::try_from(expiry.saturating_sub(self.age)).unwrap_or(u32::MAX);
-            own.push(Property::MessageExpiryInterval(left));
-        }
         let reply = std::str::from_utf8(self.reply).ok().filter(|reply| !reply.is_empty());
-        let topic = reply.map(from_subject);
-        let topic = topic.as_deref().or_else(|| message::response_topic(self.header));
-        own.extend(topic.map(Property::ResponseTopic));
-        if self.header.len() <= message::PLAIN_HEADER_BYTES {
+        let topic = reply.map(from_subject).or_else(|| message::response_topic(self.header));
+        own.extend(topic.as_deref().map(Property::ResponseTopic));
+        if message::is_plain(self.header) {
             return put_properties(out, &own);
         }
         let mut body = Vec::new();
@@ -337,7 +355,7 @@ fn live(
         header,
         reply: message.reply,
         identifier: filter.identifier(),
-        age: 0,
+        expiry: message::expires_at(header, 0).map(|at| message::seconds_left(at, 0)),
     };
     if filter.is_new.load(Ordering::Acquire)
         && session.held(retained.then_some(message.subject), |out| {
@@ -356,44 +374,41 @@ fn live(
     true
 }
 
-/// Appends a retained message for a new subscription. Returns `false` if it is skipped.
+/// Appends a retained message for a new subscription, or queues it for the window if its QoS is 1 or 2.
 pub(super) fn put_retained(
     session: &Session,
     filter: &Filter,
     subject: &str,
     retained: &Retained,
     out: &mut Vec<u8>,
-) -> bool {
-    if session.holds_retained(subject.as_bytes()) {
-        return false;
-    }
-    let mut qos = retained.qos.min(filter.qos());
-    let mut id = None;
-    if qos > QoS::AtMostOnce {
-        id = session.deliveries().send_own();
-        if id.is_none() {
-            qos = QoS::AtMostOnce;
-        }
+) {
+    let (subject, Retained { header, payload, expires_at, .. }) = (subject.as_bytes(), retained);
+    if session.holds_retained(subject) || filter.excludes(session, subject, header) {
+        return;
     }
     let packet = Outgoing {
-        subject: subject.as_bytes(),
-        qos,
+        subject,
+        qos: retained.qos.min(filter.qos()),
         retain: true,
         dup: false,
-        id,
-        header: &retained.header,
+        // A placeholder until the id is assigned.
+        id: Some(PacketId::MIN),
+        header,
         reply: b"",
         identifier: filter.identifier(),
-        age: retained.age,
+        expiry: expires_at.map(|at| message::seconds_left(at, now_millis())),
     };
-    if packet.put(session, out, retained.payload.len()).is_none() {
-        if let Some(id) = id {
-            session.deliveries().acked(id);
+    if packet.qos > QoS::AtMostOnce {
+        let waiting = packet.to_waiting(session, payload, *expires_at);
+        if waiting.is_none_or(|waiting| session.deliveries().wait_retained(waiting)) {
+            return;
         }
-        return false;
     }
-    out.extend_from_slice(&retained.payload);
-    true
+    // If the queue is full, QoS 0 is better than nothing: no consumer would deliver the message again.
+    let packet = Outgoing { qos: QoS::AtMostOnce, id: None, ..packet };
+    if packet.put(session, out, payload.len()).is_some() {
+        out.extend_from_slice(payload);
+    }
 }
 
 /// Stages a PUBLISH packet. Returns `false` if it is too large for the client or its topic is invalid.
@@ -469,7 +484,10 @@ impl Consumed<'_> {
         let qos = qos.min(filter.qos());
         let Some(info) = AckInfo::parse(message.reply) else { return true };
         let client = &session.client;
-        let age = now_millis().saturating_sub(info.timestamp / 1_000_000) / 1000;
+        let expires_at = message::expires_at(header, info.timestamp / 1_000_000);
+        let expiry = expires_at.map(|at| message::seconds_left(at, now_millis()));
+        // The client may hold the packet id of an earlier attempt until its PUBREL [MQTT-4.3.3-7].
+        let may_expire = qos != QoS::ExactlyOnce || info.deliveries == 1;
         let is_denied = client.traits().holds_denied()
             && !client.passes_screen(subject, group.unwrap_or_default());
         if is_denied && group.is_some() {
@@ -477,11 +495,9 @@ impl Consumed<'_> {
             return false;
         }
         let unwanted = qos == QoS::AtMostOnce
-            || (filter.reserved && subject.first() == Some(&b'$'))
             || is_denied
-            || (filter.has(NO_LOCAL)
-                && message::is_published_by(header, session.hash.to_string().as_bytes()))
-            || message::expiry(header).is_some_and(|expiry| expiry <= age);
+            || filter.excludes(session, subject, header)
+            || (may_expire && expiry == Some(0));
         if unwanted {
             acknowledge(fanout, stager, account, message.reply);
             return true;
@@ -497,22 +513,23 @@ impl Consumed<'_> {
             header,
             reply: b"",
             identifier: filter.identifier(),
-            age,
+            expiry,
         };
-        let offer = session.deliveries().offer(source, info.deliveries, message.reply);
-        match offer {
+        let mut deliveries = session.deliveries();
+        match deliveries.offer(source, info.deliveries, message.reply) {
             Offer::Known => true,
             Offer::Wait => {
-                let mut whole = Vec::new();
-                if let Some(id_at) = packet.put(session, &mut whole, payload.len()) {
-                    whole.extend_from_slice(payload);
-                    session.deliveries().wait(source, message.reply, whole, id_at);
-                } else {
-                    acknowledge(fanout, stager, account, message.reply);
+                match packet.to_waiting(session, payload, expires_at.filter(|_| may_expire)) {
+                    Some(waiting) => deliveries.wait(source, message.reply, waiting),
+                    None => {
+                        drop(deliveries);
+                        acknowledge(fanout, stager, account, message.reply);
+                    }
                 }
                 true
             }
             Offer::Send(id) => {
+                drop(deliveries);
                 packet.id = Some(id);
                 let mut share = || share().slice(message.header_len..message.len());
                 if !write(session, fanout, stager, &packet, payload, &mut share) {

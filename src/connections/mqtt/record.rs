@@ -10,9 +10,6 @@ use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
-/// The limit for the sum of `max_ack_pending` over a session's consumers: the number of packet ids.
-pub const MAX_ACK_PENDING_TOTAL: i64 = 65_535;
-
 /// How long a shared subscription's consumer survives with no member connected, in nanoseconds: one hour.
 const SHARED_INACTIVE_THRESHOLD: i64 = 3_600_000_000_000;
 
@@ -73,6 +70,9 @@ pub struct Mqtt5 {
     /// When the session expires, in seconds since the epoch; set only while the client is offline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<i64>,
+    /// The server in [`Record::origin`] may hold a will, which is to be settled before a takeover.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_will: bool,
     /// Options of its subscriptions, by filter.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub options: BTreeMap<String, StoredOptions>,
@@ -83,6 +83,16 @@ pub struct Mqtt5 {
 }
 
 impl Mqtt5 {
+    /// When the session expires, in milliseconds since the epoch.
+    pub fn deadline(&self) -> Option<u64> {
+        self.expires_at.map(|at| u64::try_from(at).unwrap_or(0).saturating_mul(1000))
+    }
+
+    /// Whether the session has expired at `now`, in milliseconds since the epoch.
+    pub fn is_expired(&self, now: u64) -> bool {
+        self.deadline().is_some_and(|at| at <= now)
+    }
+
     /// Group, filter and QoS (0 or 1) of each shared subscription.
     pub fn shared_subscriptions(&self) -> impl Iterator<Item = (&str, &str, u8)> {
         self.shared.iter().filter_map(|(key, qos)| {

@@ -23,6 +23,11 @@ const FLAGS: &[u8] = b"Nmqtt-RFlags";
 const ORIGIN: &[u8] = b"Nmqtt-ROrigin";
 const SOURCE: &[u8] = b"Nmqtt-RSource";
 
+/// Whether this is the header of a stored retained message.
+pub fn is_retained(header: &[u8]) -> bool {
+    headers::get(header, FLAGS).is_some()
+}
+
 /// What is to be stored besides the payload.
 pub struct NewRetained<'a> {
     /// The topic it was published on.
@@ -77,8 +82,8 @@ pub struct Retained {
     pub header: Vec<u8>,
     /// The payload; empty if it was removed.
     pub payload: Vec<u8>,
-    /// Seconds since it was stored; set only if the message expires.
-    pub age: u64,
+    /// When it expires, in milliseconds since the epoch.
+    pub expires_at: Option<u64>,
 }
 
 /// The JSON format of older servers.
@@ -118,13 +123,13 @@ impl Retained {
                 source: legacy.source.unwrap_or_default(),
                 header: Vec::new(),
                 payload: payload.map_err(|error| error.to_string())?,
-                age: 0,
+                expires_at: None,
             });
         }
         let digits = flags.strip_prefix('-').filter(|rest| !rest.is_empty()).unwrap_or(&flags);
         let number = u8::from_str_radix(digits, 16).map_err(|_| invalid())?;
         let qos = qos(number).ok_or_else(invalid)?;
-        Ok(Retained { qos, origin, source, header, payload, age: 0 })
+        Ok(Retained { qos, origin, source, header, payload, expires_at: None })
     }
 }
 

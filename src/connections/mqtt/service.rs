@@ -14,7 +14,9 @@ use super::record::ConsumerSettings;
 use super::releases::Releases;
 use super::retained::NewRetained;
 use super::session::Publishers;
-use super::sessions::{Command, Effect, Level, Prepared, PublishCheck, Sessions, Settings};
+use super::sessions::{
+    Command, Effect, Level, Prepared, PublishCheck, Sessions, Settings, Takeover,
+};
 use crate::base::closed::ClosedState;
 use crate::base::config::options::Options;
 use crate::base::identity::node_hash;
@@ -35,7 +37,7 @@ use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Defaults of the reference.
@@ -55,6 +57,8 @@ enum Task {
     Consumers(ConsumerSettings),
     /// User permissions have changed.
     Review,
+    /// The server shuts down; see [`MqttService::stop`].
+    Stop(mpsc::SyncSender<()>),
 }
 
 /// The subject prefixes that an account's connections use for JetStream requests.
@@ -178,6 +182,14 @@ impl MqttService {
         let _ = self.mail.send(Task::Review);
     }
 
+    /// Begins a shutdown. The receiver returns once all connections have left and their wills are published.
+    pub(crate) fn stop(&self) -> mpsc::Receiver<()> {
+        let (idle, receiver) = mpsc::sync_channel(1);
+        // This fails only if the thread has stopped, and then the receiver returns at once.
+        let _ = self.mail.send(Task::Stop(idle));
+        receiver
+    }
+
     /// The limit of unacknowledged messages per session.
     pub fn max_ack_pending(&self) -> u16 {
         self.max_ack_pending.load(Ordering::Relaxed)
@@ -256,13 +268,22 @@ struct Driver {
     started: Instant,
     /// The start time in milliseconds since the epoch. The engines' clock advances monotonically from it.
     from: u64,
+    /// Set during a shutdown, which waits until all sessions are idle.
+    stopping: Option<mpsc::SyncSender<()>>,
 }
 
 impl Driver {
     fn new(hub: Arc<MqttService>, context: Context) -> Driver {
         let from = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let from = u64::try_from(from.as_millis()).unwrap_or(0);
-        Driver { hub, context, accounts: HashMap::new(), started: Instant::now(), from }
+        Driver {
+            hub,
+            context,
+            accounts: HashMap::new(),
+            started: Instant::now(),
+            from,
+            stopping: None,
+        }
     }
 
     fn now(&self) -> u64 {
@@ -294,6 +315,11 @@ impl Driver {
                         }
                     }
                     Task::Review => self.review(now),
+                    Task::Stop(idle) => {
+                        self.stopping = Some(idle);
+                        self.accounts.values_mut().for_each(|entry| entry.sessions.stop(now));
+                        self.carry_out_all();
+                    }
                     Task::Consumers(consumers) => {
                         let server = self.context.server();
                         for entry in self.accounts.values_mut() {
@@ -316,6 +342,13 @@ impl Driver {
                 }
                 self.carry_out(id);
             }
+            if let Some(idle) = &self.stopping
+                && self.accounts.values().all(|entry| entry.sessions.is_idle())
+            {
+                self.context.publisher.hand_over();
+                // The shutdown may have gone on already.
+                let _ = idle.try_send(());
+            }
         }
     }
 
@@ -333,6 +366,10 @@ impl Driver {
             });
             entry.sessions.review_retained(may_publish, now);
         }
+        self.carry_out_all();
+    }
+
+    fn carry_out_all(&mut self) {
         let accounts: Vec<u32> = self.accounts.keys().copied().collect();
         accounts.into_iter().for_each(|id| self.carry_out(id));
     }
@@ -340,8 +377,11 @@ impl Driver {
     /// Returns the sessions of an account, creating them for its first client.
     fn entry(&mut self, account: &Arc<Account>) -> Option<&mut Entry> {
         if !self.accounts.contains_key(&account.id) {
-            let entry = self.open(account);
-            self.accounts.insert(account.id, entry?);
+            let mut entry = self.open(account)?;
+            if self.stopping.is_some() {
+                entry.sessions.stop(self.now());
+            }
+            self.accounts.insert(account.id, entry);
         }
         self.accounts.get_mut(&account.id)
     }
@@ -403,6 +443,12 @@ impl Driver {
         let is_own = server == self.hub.server_hash.as_bytes();
         if kind == b"RM" {
             entry.sessions.marker_stored(message.body, now);
+        } else if kind == Takeover::KIND.as_bytes() {
+            if let (Some(hash), Ok(message)) =
+                (IdHash::parse(last), serde_json::from_slice(message.body))
+            {
+                entry.sessions.takeover(hash, message, now);
+            }
         } else if is_own {
             // Responses for session records arrive on both subscriptions; the engine ignores the duplicate.
             if let Some(number) = number {
@@ -478,8 +524,23 @@ impl Driver {
                     publish(&mut self.context, entry, &subject, "", &entry.info, &request.body);
                 }
                 Effect::Publish(messages) => {
-                    for Prepared { subject, header, payload } in messages {
-                        publish(&mut self.context, entry, &subject, "", &header, &payload);
+                    for Prepared { subject, reply, header, payload } in &messages {
+                        // The connection has applied the account's mappings.
+                        let (subject, reply) = (subject.as_bytes(), reply.as_bytes());
+                        let message = Outgoing { subject, reply, header, body: payload };
+                        self.context.publisher.publish(&entry.client, &message);
+                    }
+                    // Before the next connection of the client is told to go on.
+                    self.context.publisher.hand_over();
+                }
+                Effect::Takeover(to, hash, message) => {
+                    // Serialising a plain structure into memory cannot fail.
+                    let body = serde_json::to_vec(&message).unwrap_or_default();
+                    let is_sent = Takeover::subject(&to, hash).is_some_and(|subject| {
+                        publish(&mut self.context, entry, &subject, "", b"", &body)
+                    });
+                    if !is_sent && message != Takeover::Done {
+                        entry.sessions.takeover(hash, Takeover::Done, now);
                     }
                 }
                 Effect::Log(Level::Notice, text) => server.log.noticef(format_args!("{text}")),

@@ -93,6 +93,11 @@ impl Session {
         self.deliveries.lock().is_some()
     }
 
+    /// Whether a retained message waits for room in the in-flight window.
+    pub fn has_waiting_retained(&self) -> bool {
+        self.deliveries.lock().as_ref().is_some_and(|it| it.has_waiting_retained())
+    }
+
     /// Changes the limit of unacknowledged packets.
     pub fn set_limit(&self, limit: u16) {
         self.limit.store(limit, Ordering::Relaxed);

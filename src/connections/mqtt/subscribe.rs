@@ -18,7 +18,7 @@ use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
 use parser::compat::quote::quote;
 use parser::mqtt::encode::subscription_ack;
-use parser::mqtt::topic::filter_to_subject;
+use parser::mqtt::topic::{SPACE, filter_to_subject};
 use parser::mqtt::{
     PacketError, PacketId, QoS, Reason, RetainHandling, Subscribe, Unsubscribe, Version,
     packet_type,
@@ -58,6 +58,8 @@ pub(super) struct Subscribing {
     has_reply: bool,
     /// Another SUBSCRIBE or UNSUBSCRIBE waits for this one to finish.
     is_awaited: bool,
+    /// Batches of retained messages that are not yet confirmed to the session engine.
+    batches: usize,
 }
 
 impl Subscribing {
@@ -85,10 +87,11 @@ impl Parsed {
         let (group, topic) = match shared.map(|rest| rest.split_once('/')) {
             None => (None, topic),
             Some(Some((group, topic))) if !group.is_empty() && !topic.is_empty() => {
+                let group = group.replace(' ', SPACE);
                 if group.contains(['+', '#']) || group.contains(char::is_whitespace) {
                     return Err(invalid("invalid name of a shared subscription"));
                 }
-                (Some(group.to_owned()), topic)
+                (Some(group), topic)
             }
             Some(_) => return Err(invalid("invalid shared subscription")),
         };
@@ -133,7 +136,10 @@ impl Connection {
             Version::V311 => REFUSED,
             Version::V5 => reason as u8,
         };
-        for filter in packet.filters.iter() {
+        let is_bridge = self.peer.as_ref().is_some_and(|peer| peer.is_bridge);
+        for mut filter in packet.filters.iter() {
+            filter.no_local |= is_bridge;
+            filter.retain_as_published |= is_bridge;
             let at = codes.len();
             if at >= MAX_FILTERS {
                 if at == MAX_FILTERS {
@@ -234,6 +240,7 @@ impl Connection {
             requested,
             has_reply: false,
             is_awaited: false,
+            batches: 0,
         }));
         if nothing {
             self.reply_to_subscribe(io);
@@ -322,13 +329,6 @@ impl Connection {
         }
     }
 
-    /// Sends queued packets, since ended subscriptions may have freed room in the in-flight window.
-    fn resume_without_ended(&mut self, io: &mut Io<'_>) {
-        if self.has_consumers {
-            self.catch_up(io);
-        }
-    }
-
     /// Sends a batch of retained messages for the new subscriptions.
     pub(super) fn retained(
         &mut self,
@@ -336,9 +336,11 @@ impl Connection {
         messages: Vec<(usize, String, Retained)>,
         done: bool,
     ) {
-        let (Some(session), Some(subscribing)) = (self.session.clone(), &self.subscribing) else {
+        let (Some(session), Some(subscribing)) = (self.session.clone(), &mut self.subscribing)
+        else {
             return;
         };
+        subscribing.batches += 1;
         let screens = session.client.traits().holds_denied();
         for (at, subject, retained) in &messages {
             let Some(requested) = subscribing.requested.get(*at) else { continue };
@@ -357,6 +359,7 @@ impl Connection {
             }
             put_retained(&session, &requested.filter, subject, retained, io.reply());
         }
+        self.catch_up(io);
         if done {
             self.finish_subscribing(io);
         } else {
@@ -367,10 +370,17 @@ impl Connection {
 
     /// Asks for more retained messages, when the client has taken most of those that it has.
     pub(super) fn more_retained(&mut self, io: &mut Io<'_>) {
-        if io.egress().pending_bytes() > HOLD_ABOVE_BYTES {
+        let (Some(session), Some(subscribing)) = (&self.session, &mut self.subscribing) else {
+            return;
+        };
+        // While the connection is paused, no acknowledgement is read that could open the window.
+        let waits_for_window = !subscribing.is_awaited && session.has_waiting_retained();
+        if waits_for_window || io.egress().pending_bytes() > HOLD_ABOVE_BYTES {
             return io.arm(TIMER_RETAINED, LOOK_MS);
         }
-        self.command(Work::TookRetained);
+        for _ in 0..std::mem::take(&mut subscribing.batches) {
+            self.command(Work::TookRetained);
+        }
     }
 
     /// Pauses the connection because another SUBSCRIBE or UNSUBSCRIBE must wait for this one.
@@ -387,19 +397,40 @@ impl Connection {
         let Some(session) = self.session.clone() else { return };
         // What is staged so far comes first.
         io.hand_over_now();
-        while session.take_held(io.reply()) {
+        self.holds_live |= session.has_waiting_retained();
+        while !self.holds_live && session.take_held(io.reply()) {
             io.hand_over_now();
         }
         // These filters may have had consumers before their QoS was lowered.
         let lowered = subscribing.requested.iter().filter(|a| !a.is_new && a.consumers.is_empty());
         self.end_consumers(lowered.map(|requested| &requested.filter));
         for requested in subscribing.requested {
-            requested.filter.set_new(false);
+            if !self.holds_live {
+                requested.filter.set_new(false);
+            }
             let group = requested.group.as_deref();
             self.subscribe_consumers(&requested.filter, requested.consumers, group);
         }
-        self.resume_without_ended(io);
+        // Ended subscriptions may have freed room in the window.
+        self.catch_up(io);
         io.resume();
+    }
+
+    /// Releases the live messages that were held back beyond their SUBSCRIBE, once all retained ones are sent.
+    pub(super) fn release_live(&mut self, io: &mut Io<'_>) {
+        let Some(session) = &self.session else { return };
+        if !self.holds_live || self.subscribing.is_some() || session.has_waiting_retained() {
+            return;
+        }
+        self.holds_live = false;
+        while session.take_held(io.reply()) {
+            io.hand_over_now();
+        }
+        for sub in self.shared().subscriptions() {
+            if let Some(Receiver::Live(_, filter)) = Receiver::of(&sub) {
+                filter.set_new(false);
+            }
+        }
     }
 
     /// Subscribes to what the consumers of a filter deliver.
@@ -525,6 +556,7 @@ impl Connection {
             requested,
             has_reply: false,
             is_awaited: false,
+            batches: 0,
         }));
         let ends = self.peer.as_ref().is_some_and(|peer| peer.ends);
         if (ends && !self.has_consumers) || filters.is_empty() {
@@ -548,7 +580,8 @@ impl Connection {
         if self.trace {
             trace::sent(self.shared(), "UNSUBACK", id.get());
         }
-        self.resume_without_ended(io);
+        // Ended subscriptions may have freed room in the window.
+        self.catch_up(io);
         io.resume();
     }
 }

@@ -7,6 +7,7 @@ import queue
 import socket
 import sys
 import tempfile
+import types
 
 import nats
 import paho.mqtt.client as paho
@@ -99,6 +100,11 @@ def exchange(server, version, transport="tcp"):
         device.subscribe(f"q/{qos}/+", qos)
         publisher.publish(f"q/{qos}/x", f"with {qos}", qos)
         assert device.receive() == (f"q/{qos}/x", f"with {qos}", qos, False)
+    for topic in ("z/Living room", "z/*"):
+        device.subscribe(topic, 1)
+        publisher.publish("z/other", "matches nothing", 1)
+        publisher.publish(topic, "on", 1)
+        assert device.receive() == (topic, "on", 1, False)
     large = "x" * 900_000
     publisher.publish("q/2/large", large, 2)
     assert device.receive() == ("q/2/large", large, 2, False)
@@ -201,6 +207,40 @@ async def mosquitto_tools(_):
                 assert got == f"m/{version}/{qos} {qos} hello\n", got
 
 
+async def mosquitto_bridge(_):
+    """A bridge with its defaults, for one topic in both directions."""
+    def check(*brokers):
+        devices = [Device(at, "device", "311") for at in brokers]
+        for device in devices:
+            device.subscribe("both/+", 1)
+            # Once it has crossed, the bridge has subscribed.
+            assert device.receive()[1] == "ready"
+        for number, sender in enumerate(devices * 3):
+            sender.publish("both/a b", str(number), 1, True)
+            assert [device.receive()[1] for device in devices] == [str(number)] * 2
+        for device in devices:
+            device.leave()
+
+    async with broker() as server:
+        await run("mosquitto_pub", "-h", "127.0.0.1", "-p", str(server.mqtt_port), "-q", "1", "-r", "-t", "both/x", "-m", "ready")
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            other = types.SimpleNamespace(mqtt_port=free.getsockname()[1])
+        with tempfile.NamedTemporaryFile("w") as config:
+            config.write(
+                f"listener {other.mqtt_port} 127.0.0.1\nallow_anonymous true\n"
+                f"connection nats\naddress 127.0.0.1:{server.mqtt_port}\ntopic both/# both 1\n"
+            )
+            config.flush()
+            process = await asyncio.create_subprocess_exec("/usr/sbin/mosquitto", "-c", config.name, stderr=asyncio.subprocess.PIPE)
+            try:
+                await asyncio.wait_for(process.stderr.readuntil(b" running"), STEP_SECONDS)
+                await in_thread(check, server, other)
+            finally:
+                process.kill()
+                log = (await process.communicate())[1].decode()
+            assert "Refused" not in log, log
+
+
 async def mqtt_js(_):
     async with broker() as server:
         for url in (f"mqtt://127.0.0.1:{server.mqtt_port}", f"ws://127.0.0.1:{server.websocket_port}/mqtt"):
@@ -210,7 +250,7 @@ async def mqtt_js(_):
 
 SCENARIOS = [
     paho_in_all_qualities, paho_over_websocket, applications_and_devices,
-    sessions_and_retained_messages_survive, a_last_will, mosquitto_tools, mqtt_js,
+    sessions_and_retained_messages_survive, a_last_will, mosquitto_tools, mosquitto_bridge, mqtt_js,
 ]
 
 if __name__ == "__main__":

@@ -246,3 +246,89 @@ fn a_publish_gets_one_acknowledgement_when_both_servers_have_streams() {
     }
     device.expect_nothing();
 }
+
+/// The streams of both sides listen on the same subjects. The other side's reply to a session record
+/// closed subscribers, and one client id on both sides looked like a takeover.
+#[test]
+fn sessions_stay_on_their_side_without_domains() {
+    let jetstream = |domain| format!("jetstream {{ {domain} store_dir: store }}");
+    for (of_hub, of_edge) in [("", ""), ("", "domain: edge,"), ("domain: hub,", "")] {
+        let hub = hub("", &jetstream(of_hub));
+        let edge = Server::start(&edge_config(hub.1, "", "", &jetstream(of_edge)));
+        let servers = [&hub.0, &edge];
+        let mut publishers =
+            servers.map(|server| Device::connect(server, &Hello::new("publisher")));
+        for server in servers {
+            server.wait_for_monitor("/leafz?subs=1", |leafz| {
+                ["$MQTT.msgs.>", "$MQTT.sess."].iter().all(|it| leafz.to_string().contains(it))
+            });
+        }
+        let mut devices = [0, 1].map(|n| {
+            let mut device = Device::connect(servers[n], &Hello::new(&format!("device-{n}")));
+            assert_eq!(device.subscribe(&[("t", 2)]), [2]);
+            device
+        });
+        for publisher in &mut publishers {
+            assert_eq!(publisher.subscribe(&[("own", 1)]), [1]);
+            for qos in [1, 2] {
+                publisher.publish("t", qos, false, "x");
+                for device in &mut devices {
+                    assert_eq!(device.receive().brief(), ("t", "x", qos));
+                }
+            }
+        }
+        publishers.iter_mut().chain(&mut devices).for_each(Device::expect_nothing);
+        for server in servers {
+            let jsz = server.monitor("/jsz?accounts=1&streams=1");
+            let streams = jsz["account_details"][0]["stream_detail"].as_array().expect("streams");
+            let sessions = streams.iter().find(|stream| stream["name"] == "$MQTT_sess");
+            assert_eq!(sessions.expect("a stream")["state"]["messages"], 2, "{of_hub}{of_edge}");
+        }
+    }
+}
+
+#[test]
+fn spaces_cross_a_link_escaped() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "js_domain: hub", "");
+    let mut nats = hub.0.client("");
+    nats.send("SUB z.* 1\r\n");
+    let mut device = Device::connect(&edge, &Hello::v5("device", &[]));
+    assert_eq!(device.subscribe(&[("$share/g 1/r 2", 0)]), [0]);
+    edge.wait_for_monitor("/leafz?subs=1", |leafz| leafz.to_string().contains("z.*"));
+    let response = [vec![0x08], support::mqtt_wire::text("r 2")].concat();
+    device.send(device.publish_packet("z/a | q", 0, 0, &response, b"x"));
+    assert_eq!(nats.message().0, "MSG z.a/%20|/%20q 1 r/%202 1");
+    hub.0.wait_for_monitor("/leafz?subs=1", |leafz| leafz.to_string().contains("r/%202"));
+    nats.send("PUB r/%202 1\r\ny\r\n");
+    assert_eq!(device.message().brief(), ("r 2", "y", 0));
+}
+
+/// The keep-alive timer ran while the server itself did not read the connection.
+#[test]
+fn a_device_that_waits_for_jetstream_is_not_idle() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "js_domain: hub, js_api_timeout: 20s", "");
+    let mut clock = Device::connect(&edge, &Hello { keep_alive: 3, ..Hello::clean("clock") });
+    let mut device = Device::connect(&edge, &Hello { keep_alive: 2, ..Hello::new("device") });
+    hub.0.signal("STOP");
+    device.send([0x82, 6, 0, 1, 0, 1, b't', 1, 0xc0, 0]);
+    clock.expect_end();
+    hub.0.signal("CONT");
+    assert_eq!(device.expect(0x90), [0, 1, 1]);
+}
+
+#[test]
+fn a_server_that_learns_of_a_takeover_late_drops_the_will() {
+    let hub = hub("", HUB);
+    let edge = edge(&hub, "", "js_domain: hub", "");
+    let hello = Hello::new("device").will("state", "offline", 1, true).will_delay(0);
+    let mut old = Device::connect(&edge, &hello);
+    edge.signal("STOP");
+    let mut new = Device::connect(&hub.0, &hello);
+    new.publish("state", 1, true, "online");
+    edge.signal("CONT");
+    assert_eq!(old.expect(0xe0)[0], 0x8e);
+    old.expect_end();
+    assert_eq!(retained(&edge), [("state".to_owned(), "online".to_owned())]);
+}

@@ -223,7 +223,7 @@ fn sparkplug_births_are_kept_and_deaths_get_their_time() {
 fn topics_of_the_server_are_not_for_wildcards() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
-    let filters = [("*", 0), ("#", 1), ("*/foo", 1), ("+/#", 2)];
+    let filters = [("+", 0), ("#", 1), ("+/foo", 1), ("+/#", 2)];
     let mut devices = filters.map(|(filter, qos)| {
         let mut device = Device::connect(&server, &Hello::clean(&format!("{qos}{filter}")));
         assert_eq!(device.subscribe(&[(filter, qos)]), [qos]);
@@ -280,4 +280,65 @@ fn messages_with_qos_2_can_be_refused() {
     let mut device = Device::connect(&server, &Hello::v5("b", &[]));
     device.send(device.publish_packet("t", 4, 1, &[], b""));
     assert_eq!(device.expect(0xe0)[0], 0x9b);
+}
+
+#[test]
+fn spaces_and_the_wildcards_of_nats_are_ordinary_characters() {
+    let server = start("", "");
+    let topics = ["z/Living room", " ", "z/*", "z/>", ">/z", "*"];
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    assert_eq!(device.subscribe(&topics.map(|topic| (topic, 2))), [2; 6]);
+    device.leave();
+    let mut device = Device::connect(&server, &Hello::new("device"));
+    device.expect_nothing();
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    for qos in 0..3 {
+        publisher.publish("z/other", qos, true, "matches nothing");
+        for topic in topics {
+            publisher.publish(topic, qos, true, "x");
+            assert_eq!(device.receive().brief(), (topic, "x", qos));
+        }
+    }
+    for topic in topics {
+        let retained = publisher.retained(topic);
+        assert!(retained.iter().map(|message| &message.topic).eq([topic]), "{retained:?}");
+    }
+}
+
+#[test]
+fn permissions_apply_to_the_escaped_subject() {
+    let rule = r#"{ allow: ["a.*", "b.x"], deny: "a.no/%20entry" }"#;
+    let users = format!(
+        "authorization {{ users: [
+            {{ user: u, password: p, permissions: {{ publish: {rule}, subscribe: {rule} }} }}] }}"
+    );
+    let server = start("", &users);
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]).user("u", "p"));
+    for topic in ["a/no entry", "a/no/%20entry", "b/*", "b/>", "b/x ", "b/x y", ">"] {
+        assert_eq!(device.subscribe(&[(topic, 0)]), [0x87], "{topic}");
+        device.send(device.publish_packet(topic, 2, 1, &[], b""));
+        assert_eq!(device.expect(0x40)[..3], [0, 1, 0x87], "{topic}");
+    }
+    assert_eq!(device.subscribe(&[("a/free entry", 0), ("$share/a b/a/>", 1)]), [0, 1]);
+}
+
+/// Mosquitto announces a bridge with the high bit of the protocol level.
+#[test]
+fn a_bridge_gets_retain_flags_but_not_its_own_messages() {
+    let server = start("", "");
+    let mut connect = Hello::new("bridge").packet();
+    connect[8] |= 0x80;
+    let mut bridge = Device::open(&server);
+    bridge.send(connect);
+    assert_eq!(bridge.expect(0x20), [0, 0]);
+    bridge.publish("t", 1, true, "own");
+    bridge.subscribe(&[("t", 1)]);
+    assert_eq!(bridge.retained("other"), []);
+    let mut other = Device::connect(&server, &Hello::clean("other"));
+    for qos in 0..3 {
+        bridge.publish("t", qos, false, "own");
+        other.publish("t", qos, true, "other");
+        let message = bridge.receive();
+        assert_eq!((message.brief(), message.retain), (("t", "other", qos.min(1)), true));
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::{config, start};
 use support::Server;
-use support::mqtt_wire::{Device, Hello};
+use support::mqtt_wire::{Device, Hello, Message, packet, text};
 
 #[test]
 fn the_last_retained_message_comes_with_every_subscribe() {
@@ -92,4 +92,35 @@ fn a_will_is_sent_unless_the_client_takes_its_leave() {
     let mut late = Device::connect(&server, &Hello::clean("late"));
     late.subscribe(&[("will/#", 0)]);
     assert_eq!(late.message().brief(), ("will/1", "device-1", 0));
+}
+
+#[test]
+fn retained_messages_beyond_the_window_keep_their_qos_and_precede_live_ones() {
+    let server = start("max_ack_pending: 2", "");
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    (0..40).for_each(|n| publisher.publish(&format!("t/{n}"), 1, true, &"x".repeat(50_000)));
+    for subscribes_again in [false, true] {
+        let mut device = Device::connect(&server, &Hello::clean(&subscribes_again.to_string()));
+        device.subscribe(&[("t/+", 1)]);
+        let mut got: Vec<Message> = vec![device.message(), device.message()];
+        if subscribes_again {
+            // The acknowledgements come behind this packet, so it must not wait for them.
+            device.send(packet(0x82, &[&[0, 9][..], &text("other"), &[0]].concat()));
+            device.expect(0x90);
+        }
+        publisher.publish("t/9", 0, false, "live");
+        assert_eq!(device.drain().len(), 0);
+        got.iter().for_each(|message| device.acknowledge(message));
+        got.extend((2..40).map(|_| device.receive()));
+        assert!(got.iter().all(|message| message.qos == 1 && message.retain));
+        assert_eq!(device.message().payload, "live");
+    }
+}
+
+#[test]
+fn a_leading_wildcard_matches_no_retained_topic_that_begins_with_a_dollar() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::clean("device"));
+    device.publish("$own/t", 1, true, "x");
+    assert_eq!(["#", "+/t", "$own/#"].map(|filter| device.retained(filter).len()), [0, 0, 1]);
 }

@@ -96,21 +96,31 @@ fn the_same_filter_twice_is_one_subscription_with_the_last_qos() {
 }
 
 #[test]
-fn subscriptions_beyond_the_packet_ids_are_refused() {
-    let server = start("max_ack_pending: 20000", "");
-    let mut device = Device::connect(&server, &Hello::clean("device"));
-    assert_eq!(device.subscribe(&[("foo", 1)]), [1]);
-    assert_eq!(device.subscribe(&[("bar/#", 1)]), [1]);
-    assert_eq!(device.subscribe(&[("baz", 1), ("qux", 0)]), [0x80, 0]);
-    device.unsubscribe(&["bar/#"]);
-    assert_eq!(device.subscribe(&[("baz", 1)]), [1]);
+fn hundreds_of_subscriptions_share_one_window() {
+    let server = start("consumer_memory_storage: true, ack_wait: 1h", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[0x21, 0, 5]));
+    let topics: Vec<String> = (0..300).map(|n| format!("t/{n:03}")).collect();
+    let filters: Vec<(&str, u8)> = topics.iter().map(|topic| (&**topic, 1)).collect();
+    assert_eq!(device.subscribe(&filters), [1; 300]);
+    let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
+    for (id, topic) in (1..).zip(&topics) {
+        publisher.send(publisher.publish_packet(topic, 2, id, &[], &[b'x'; 8000]));
+    }
+    topics.iter().for_each(|_| drop(publisher.expect(0x40)));
+    let mut got: Vec<_> = (0..5).map(|_| device.message()).collect();
+    device.expect_nothing();
+    got.iter().for_each(|message| device.acknowledge(message));
+    got.extend((5..300).map(|_| device.receive()));
+    got.sort_by(|a, b| a.topic.cmp(&b.topic));
+    assert!(got.iter().map(|message| (&*message.topic, message.qos)).eq(filters));
 }
 
 #[test]
 fn invalid_filters_are_refused_one_by_one() {
     let server = start("downgrade_qos2_subscribe: true", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
-    let codes = device.subscribe(&[("a b", 0), ("foo/#/bar", 0), ("ok", 2), ("$MQTT/sub/x", 1)]);
+    let codes =
+        device.subscribe(&[("a\u{7f}", 0), ("foo/#/bar", 0), ("ok", 2), ("$MQTT/sub/x", 1)]);
     assert_eq!(codes, [0x80, 0x80, 1, 0x80]);
     let codes =
         device.subscribe(&[("a\tb", 0), ("a\nb", 0), ("a\rb", 0), ("a\u{c}b", 0), ("A", 0)]);
@@ -158,8 +168,31 @@ fn wills_are_stored_when_the_server_stops() {
     let mut server = Server::start(&config);
     let hello = |n| Hello::clean(&format!("d{n}")).will(&format!("state/{n}"), "offline", 1, true);
     let _devices: Vec<_> = (0..15).map(|n| Device::connect(&server, &hello(n))).collect();
+    let _delayed = Device::connect(&server, &hello(15).will_delay(900));
+    let mut gone = Device::connect(&server, &hello(16).will_delay(900));
+    gone.send([0xe0, 1, 4]);
+    gone.expect_end();
     server.signal("TERM");
     server.wait_for_exit();
     let server = Server::start(&config);
-    assert_eq!(Device::connect(&server, &Hello::clean("reader")).retained("state/#").len(), 15);
+    assert_eq!(Device::connect(&server, &Hello::clean("reader")).retained("state/#").len(), 17);
+}
+
+/// The first UNSUBACK meets a closed socket, which resets the connection, and later writes fail.
+#[test]
+fn packets_are_handled_after_their_sender_has_closed_its_socket() {
+    let server = start("", "");
+    let mut watcher = Device::connect(&server, &Hello::clean("watcher"));
+    watcher.subscribe(&[("out", 0)]);
+    for (id, size) in [("small", 1), ("large", 20_000)] {
+        let mut device = Device::connect(&server, &Hello::new(id).will("out", "will", 0, false));
+        device.subscribe(&[("a", 1), ("b", 1), ("c", 1)]);
+        let unsubscribe = |filter| packet(0xa2, &[vec![0, 9], text(filter)].concat());
+        let payload = "x".repeat(size);
+        let last = device.publish_packet("out", 0, 0, &[], payload.as_bytes());
+        device.send([["a", "b", "c"].map(unsubscribe).concat(), last, vec![0xe0, 0]].concat());
+        drop(device);
+        assert_eq!(watcher.message().payload, payload);
+    }
+    watcher.expect_nothing();
 }

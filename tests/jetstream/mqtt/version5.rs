@@ -281,14 +281,6 @@ fn a_resumed_session_is_still_a_member_of_its_groups() {
 }
 
 #[test]
-fn shared_subscriptions_count_against_the_limit_of_consumers() {
-    let server = start("max_ack_pending: 30000", "");
-    let mut member = Device::connect(&server, &Hello::v5("member", &[]));
-    assert_eq!(member.subscribe(&[("$share/a/t", 1), ("$share/b/t", 1)]), [1, 1]);
-    assert_eq!(member.subscribe(&[("$share/a/t", 1), ("$share/c/t", 1)]), [1, 0x97]);
-}
-
-#[test]
 fn a_member_that_may_not_read_a_topic_leaves_it_to_the_others() {
     let users = "authorization { users: [{ user: all, password: p },
         { user: some, password: p, permissions: { subscribe: { deny: jobs.secret } } }] }";
@@ -319,4 +311,83 @@ fn repeated_and_flooding_pubrels_are_all_completed_and_deliver_once() {
     (0..300).for_each(|_| drop(device.expect(0x70)));
     assert_eq!(listener.receive().payload, "once");
     listener.expect_nothing();
+}
+
+/// Properties in the order in which the server writes them. Most cannot be the value of a header.
+fn awkward_properties() -> Vec<u8> {
+    let response = [vec![0x08], text(" my replies/* ")].concat();
+    let content_type = [vec![0x03], text(" a\r\nb")].concat();
+    let (format, correlation) = (vec![0x01, 0], vec![0x09, 0, 0]);
+    let own = [user_property("empty", ""), user_property("Nats-Msg-Id", "1")].concat();
+    [response, format, content_type, correlation, own].concat()
+}
+
+#[test]
+fn properties_pass_unchanged_with_every_qos_and_when_retained() {
+    let server = start("", "");
+    let mut device = Device::connect(&server, &Hello::v5("device", &[]));
+    device.subscribe(&[("t", 2)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    for sent in [Vec::new(), awkward_properties()] {
+        for qos in 0..3 {
+            publisher.send(publisher.publish_packet("t", qos << 1 | 1, 1, &sent, b"x"));
+            if qos > 0 && publisher.packet().expect("an acknowledgement").0 == 0x50 {
+                publisher.send(packet(0x62, &[0, 1]));
+                publisher.expect(0x70);
+            }
+            assert_eq!(device.receive().properties, sent, "QoS {qos}");
+            let mut reader = Device::connect(&server, &Hello::v5("", &[]));
+            assert_eq!(reader.retained("t")[0].properties, sent, "QoS {qos}");
+        }
+    }
+    let mut nats = server.client("\"headers\":true");
+    nats.send("HPUB t 17 17\r\nNATS/1.0\r\na:b\r\n\r\n\r\n");
+    assert_eq!(device.message().properties, user_property("a", "b"));
+}
+
+#[test]
+fn a_will_keeps_its_properties_and_is_mapped_once() {
+    let server = start("", "mappings { will: once, once: twice }");
+    let mut watchers = [0, 1].map(|qos| {
+        let mut watcher = Device::connect(&server, &Hello::v5("", &[]));
+        watcher.subscribe(&[("+", qos)]);
+        watcher
+    });
+    for delay in [0, 1] {
+        let mut hello =
+            Hello::new(&format!("d{delay}")).will("will", "x", 1, false).will_delay(delay);
+        hello.v5.as_mut().expect("properties").1.extend(awkward_properties());
+        drop(Device::connect(&server, &hello));
+        for watcher in &mut watchers {
+            let will = watcher.receive();
+            assert_eq!((&*will.topic, will.properties), ("once", awkward_properties()));
+        }
+    }
+}
+
+#[test]
+fn a_message_expires_while_it_waits_for_the_window_but_not_once_it_is_sent_with_qos_2() {
+    let server = start("", "");
+    let hello = Hello::v5("device", &[expiry(100), vec![0x21, 0, 1]].concat());
+    let mut device = Device::connect(&server, &hello);
+    device.subscribe(&[("a", 2), ("b", 1)]);
+    let mut other = Device::connect(&server, &Hello::v5("other", &[0x21, 0, 1]));
+    other.subscribe(&[("a", 1), ("b", 1)]);
+    let mut publisher = Device::connect(&server, &Hello::v5("publisher", &[]));
+    let short = [0x02, 0, 0, 0, 3];
+    publisher.send(publisher.publish_packet("a", 4, 1, &short, b"sent"));
+    publisher.expect(0x50);
+    publisher.send(packet(0x62, &[0, 1]));
+    publisher.expect(0x70);
+    let (sent, open) = (device.message(), other.message());
+    publisher.send(publisher.publish_packet("b", 2, 1, &short, b"waits"));
+    publisher.expect(0x40);
+    publisher.send(publisher.publish_packet("clock", 3, 1, &short, b"x"));
+    publisher.expect(0x40);
+    support::wait_until("the expiry", || publisher.retained("clock").is_empty().then_some(()));
+    device.leave();
+    assert_eq!(Device::connect(&server, &hello).message().brief(), sent.brief());
+    publisher.publish("b", 1, false, "lasts");
+    other.acknowledge(&open);
+    assert_eq!(other.message().payload, "lasts");
 }

@@ -77,6 +77,12 @@ impl Hello {
         Hello { will, ..self }
     }
 
+    /// MQTT 5, with a session of 1,000 s and a will that is delayed by `seconds`.
+    pub fn will_delay(self, seconds: u32) -> Hello {
+        let property = |id: u8, value: u32| [&[id][..], &value.to_be_bytes()].concat();
+        Hello { v5: Some((property(0x11, 1000), property(0x18, seconds))), ..self }
+    }
+
     pub fn packet(&self) -> Vec<u8> {
         let mut flags = u8::from(self.clean) << 1;
         if let Some((_, _, qos, retain)) = &self.will {

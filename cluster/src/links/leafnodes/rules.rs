@@ -11,6 +11,15 @@ use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard, sub
 const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
 /// The same for the system account.
 const JETSTREAM_OF_SYSTEM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
+/// The subjects between MQTT sessions and their JetStream, without the copies of messages.
+const MQTT_SESSIONS: [&str; 6] = [
+    "$MQTT.sess.>",
+    "$MQTT.JSA.>",
+    "$MQTT.qos2.>",
+    "$MQTT.out.>",
+    "$MQTT.deliver.>",
+    "$MQTT.sub.>",
+];
 
 /// Subjects that are allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -209,6 +218,18 @@ impl Rules {
         let mut told = Subjects::new(import);
         told.deny(deny_imports.iter().map(String::as_str));
         Rules { out, taken: told.clone(), told }
+    }
+
+    /// Keeps the MQTT sessions of a side that stores them itself away from the other side's streams,
+    /// which listen on the same subjects and would reply too. A side with a domain may also store the
+    /// sessions of the other one, so it only keeps its records from leaving.
+    pub fn separate_mqtt_sessions(&mut self, own_domain: &str) {
+        if own_domain.is_empty() {
+            self.out.deny(MQTT_SESSIONS);
+            self.taken.deny(MQTT_SESSIONS);
+        } else {
+            self.out.deny([format!("$MQTT.sess.{own_domain}.*").as_str()]);
+        }
     }
 
     /// Keeps the JetStreams of both sides apart. Requests to the own domain do not leave.

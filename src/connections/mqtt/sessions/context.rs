@@ -28,6 +28,8 @@ pub(super) enum Purpose {
     Save,
     /// Removing the consumers or messages of a previous session.
     Remove,
+    /// Waiting until a stream has received what this server published before.
+    Barrier,
     /// Creating a consumer, by its index among the needed ones.
     Create(usize),
     /// Listing the subjects of retained messages for a filter.

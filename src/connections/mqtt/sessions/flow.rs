@@ -3,25 +3,27 @@
 //! A [`Flow`] takes its next step whenever all its requests are answered. A job that changes the session loads the
 //! record first and stores it last, on the condition that the stored record is still the one it loaded.
 
+use super::budget::ConsumerBudget;
 use super::context::{Purpose, SessionContext};
 use super::retained::RetainedMessages;
 use super::{
     ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, Granted, IdHash, Job, Outcome,
-    RequestedFilter, Restored, Session, Step, Subscribe, Task,
+    RequestedFilter, Restored, Session, Step, Subscribe, Takeover, Task,
 };
 use crate::connections::mqtt::api::{self, code};
 use crate::connections::mqtt::names::{
-    MESSAGES, RELEASES, SESSIONS, STAGED, level_above, staging_prefix,
+    MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
-use crate::connections::mqtt::record::{
-    ConsumerSettings, MAX_ACK_PENDING_TOTAL, Mqtt5, Record, subscription_key,
-};
+use crate::connections::mqtt::record::{ConsumerSettings, Mqtt5, Record, subscription_key};
 
 /// The filters that a session's record may hold. Every change loads and stores the whole record, on
 /// the one thread that serves the sessions of all accounts.
 const MAX_FILTER_BYTES: usize = 1 << 20;
 /// What a filter counts besides its text.
 const FILTER_OVERHEAD_BYTES: usize = 32;
+/// How often a CONNECT starts again because the record changed under it, as it does when the server
+/// of the previous connection stores the session's expiry or ends it.
+const MAX_CONFLICTS: u8 = 8;
 
 /// The progress of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +32,8 @@ enum Stage {
     Load,
     /// The record is loaded, or known not to exist.
     Loaded,
+    /// Waiting for [`Takeover::Done`].
+    TakingOver,
     /// Consumers are created, and what is not needed any more is removed.
     Prepared,
     Saved,
@@ -60,6 +64,9 @@ pub(super) struct Flow {
     /// The sequence of the record that was loaded or stored last.
     sequence: u64,
     present: bool,
+    /// The server of the previous connection was asked to settle its will.
+    has_requested_takeover: bool,
+    conflicts: u8,
     needed: Vec<Needed>,
     granted: Vec<Granted>,
     found: Vec<bool>,
@@ -78,6 +85,11 @@ fn shared_consumers(record: &Record, settings: ConsumerSettings) -> Vec<Consumer
     stored.flat_map(|(group, filter, _)| settings.shared(group, filter)).collect()
 }
 
+/// Whether a CONNECT continues the session of this record.
+fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
+    !connect.start_clean && !record.clean && !record.mqtt5.is_expired(now)
+}
+
 impl Flow {
     pub fn new(job: Job) -> Flow {
         Flow {
@@ -89,6 +101,8 @@ impl Flow {
             record: None,
             sequence: 0,
             present: false,
+            has_requested_takeover: false,
+            conflicts: 0,
             needed: Vec::new(),
             granted: Vec::new(),
             found: Vec::new(),
@@ -104,6 +118,23 @@ impl Flow {
     /// Marks the flow as ready for its next step.
     pub fn resume(&mut self) {
         self.is_ready = true;
+    }
+
+    /// The server of the previous connection has settled its will, or is not waited for any longer.
+    pub fn took_over(&mut self) {
+        if self.stage == Stage::TakingOver {
+            self.load_again();
+            self.is_ready = true;
+        }
+    }
+
+    fn load_again(&mut self) {
+        (self.stage, self.record, self.sequence, self.present) = (Stage::Load, None, 0, false);
+    }
+
+    /// Whether the loaded record shows that a client on another server has taken the session.
+    fn has_moved(&self, context: &SessionContext) -> bool {
+        self.record.as_ref().is_some_and(|record| record.origin != context.settings.server)
     }
 
     /// The connection has room for more retained messages.
@@ -151,8 +182,18 @@ impl Flow {
             Purpose::Save => match response.map(|response| response.seq) {
                 Ok(Some(sequence)) => self.sequence = sequence,
                 Ok(None) => self.fail("invalid pub ack response".to_owned()),
+                Err(failure)
+                    if (failure.is(code::WRONG_LAST_SEQUENCE)
+                        || failure.is(code::WRONG_LAST_SEQUENCE_PENDING))
+                        && matches!(self.job.work, Task::Connect(_))
+                        && self.conflicts < MAX_CONFLICTS =>
+                {
+                    self.conflicts += 1;
+                    self.load_again();
+                }
                 Err(failure) => self.fail(failure.to_string()),
             },
+            Purpose::Barrier => {}
             Purpose::Remove => {
                 let gone = [
                     code::CONSUMER_NOT_FOUND,
@@ -244,10 +285,15 @@ impl Flow {
                     let expiry = *expiry;
                     self.rest(expiry, hash, session, context)
                 }
+                Task::Yield { server, resumes } => {
+                    let (server, resumes) = (server.clone(), *resumes);
+                    self.yield_to(server, resumes, hash, session, context)
+                }
                 Task::Left(_) => Step::Done,
             }
         };
-        self.is_ready = self.open == 0 && self.stage != Stage::Retaining;
+        self.is_ready =
+            self.open == 0 && self.stage != Stage::Retaining && matches!(step, Step::Goes);
         step
     }
 
@@ -265,7 +311,7 @@ impl Flow {
                 let old = session.connection?;
                 session.evicting = Some(old);
                 self.is_ready = false;
-                return Some(Step::Evict(old, connection));
+                return Some(Step::Evict(old, Some(connection)));
             }
             // Ignore orders from a connection that has lost its session.
             Task::Subscribe(_) | Task::Unsubscribe(_) if session.connection != Some(connection) => {
@@ -321,6 +367,17 @@ impl Flow {
                     context.notify(connection, Outcome::Collision(text));
                     return Step::Done;
                 }
+                if self.has_moved(context)
+                    && let Some(record) = self.record.as_ref().filter(|it| it.mqtt5.has_will)
+                    && !std::mem::replace(&mut self.has_requested_takeover, true)
+                {
+                    let server = context.settings.server.clone();
+                    let resumes = resumes(connect, record, context.now);
+                    let request = Takeover::Request { server, resumes };
+                    context.effect(Effect::Takeover(record.origin.clone(), hash, request));
+                    self.stage = Stage::TakingOver;
+                    return Step::TakesOver;
+                }
                 self.prepare(connect, hash, context);
                 self.stage = Stage::Prepared;
                 Step::Goes
@@ -332,12 +389,7 @@ impl Flow {
             _ => {
                 session.connection = Some(connection);
                 session.sequence = self.sequence;
-                if let Some(will) = session.will.take()
-                    && !self.present
-                {
-                    // The will's session has ended, so the will is due now.
-                    context.effect(Effect::Publish(will.messages));
-                }
+                session.settle_will(self.present, context);
                 let restored = self.restored(context.settings.consumers);
                 context.notify(connection, Outcome::Connected { present: self.present, restored });
                 Step::Done
@@ -347,13 +399,8 @@ impl Flow {
 
     /// Resumes the existing session, or starts a new one.
     fn prepare(&mut self, connect: &Connect, hash: IdHash, context: &mut SessionContext) {
-        let seconds = i64::try_from(context.now / 1000).unwrap_or(i64::MAX);
-        let goes_on = |record: &Record| {
-            let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
-            !connect.start_clean && !record.clean && !expired
-        };
         let mut record = match self.record.take() {
-            Some(record) if goes_on(&record) => {
+            Some(record) if resumes(connect, &record, context.now) => {
                 self.present = true;
                 let shared = shared_consumers(&record, context.settings.consumers);
                 for consumer in
@@ -375,6 +422,7 @@ impl Flow {
         record.clean = connect.ends;
         record.mqtt5.expiry = connect.expiry;
         record.mqtt5.expires_at = None;
+        record.mqtt5.has_will = connect.has_will;
         self.record = Some(record);
     }
 
@@ -510,28 +558,9 @@ impl Flow {
         self.granted = vec![Granted::default(); filters.len()];
         let settings = context.settings.consumers;
         let max_ack_pending = settings.max_ack_pending.min(subscribe.receive_maximum);
-        let own = ConsumerSettings { max_ack_pending, ..settings };
-        // Every consumer counts with the configured limit, so that a low Receive Maximum buys no more of them.
-        let consumers = record.cons.values().chain(&record.pubrel);
-        let configured = i64::from(settings.max_ack_pending);
-        let counted = |c: &ConsumerConfig| {
-            // The account's clients can write any number into a record.
-            let stored = c.max_ack_pending.clamp(0, MAX_ACK_PENDING_TOTAL);
-            if max_ack_pending < settings.max_ack_pending { configured } else { stored }
-        };
-        let mut total: i64 =
-            consumers.chain(&shared_consumers(&record, settings)).map(counted).sum();
-        let mut admit = || {
-            let after = total + configured;
-            if after > MAX_ACK_PENDING_TOTAL {
-                return Err(format!(
-                    "max_ack_pending for all consumers would be {after} which exceeds the limit of \
-                     {MAX_ACK_PENDING_TOTAL}"
-                ));
-            }
-            total = after;
-            Ok(())
-        };
+        let shared = shared_consumers(&record, settings);
+        let mut budget =
+            ConsumerBudget::beside(record.cons.values().chain(&record.pubrel).chain(&shared));
         let size = |key: &String| key.len() + FILTER_OVERHEAD_BYTES;
         let mut bytes: usize = record.subs.keys().chain(record.mqtt5.shared.keys()).map(size).sum();
         for (at, wanted) in filters.iter().enumerate() {
@@ -552,7 +581,9 @@ impl Flow {
                 if wanted.qos > 0 {
                     let is_counted = record.mqtt5.shared.get(&key).is_some_and(|qos| *qos > 0);
                     let configs = settings.shared(group, &wanted.filter);
-                    if !is_counted && let Err(text) = configs.iter().try_for_each(|_| admit()) {
+                    // All members must ask for the same configuration, so it is never reduced.
+                    let admit = |_| budget.admit(settings.max_ack_pending).map(drop);
+                    if !is_counted && let Err(text) = configs.iter().try_for_each(admit) {
                         refuse(self, text);
                         continue;
                     }
@@ -573,8 +604,8 @@ impl Flow {
             }
             let awaits_release = self.needed.iter().any(|needed| needed.filter.is_none());
             if wanted.qos == 2 && record.pubrel.is_none() && !awaits_release {
-                match admit() {
-                    Ok(()) => {
+                match budget.admit(settings.max_ack_pending) {
+                    Ok(_) => {
                         let config = settings.releases(hash);
                         self.need(hash, context, None, String::new(), config, RELEASES);
                     }
@@ -592,10 +623,13 @@ impl Flow {
                     let there = Needed { filter, sid, config, is_new: false, refused: None };
                     self.needed.push(there);
                 } else if !twice {
-                    if let Err(text) = admit() {
-                        refuse(self, text);
-                        break;
-                    }
+                    let own = match budget.admit(max_ack_pending) {
+                        Ok(max_ack_pending) => ConsumerSettings { max_ack_pending, ..settings },
+                        Err(text) => {
+                            refuse(self, text);
+                            break;
+                        }
+                    };
                     let names = [context.name(), context.name()];
                     let config = own.messages(hash, names, &subject);
                     self.need(hash, context, Some(at), sid, config, MESSAGES);
@@ -676,7 +710,10 @@ impl Flow {
         context: &mut SessionContext,
     ) -> Step {
         let connection = self.job.connection;
-        let is_taken_over = session.jobs.iter().any(|job| matches!(job.work, Task::Connect(_)));
+        let is_taken_over = session
+            .jobs
+            .iter()
+            .any(|job| matches!(job.work, Task::Connect(_) | Task::Yield { .. }));
         if session.connection != Some(connection) || is_taken_over {
             // The connection has lost the session or is about to, so stop loading retained messages.
             self.retaining = RetainedMessages::default();
@@ -737,12 +774,41 @@ impl Flow {
 
     // ---- the end of a session ----
 
+    /// Serves a [`Takeover::Request`] of that server.
+    fn yield_to(
+        &mut self,
+        server: String,
+        resumes: bool,
+        hash: IdHash,
+        session: &mut Session,
+        context: &mut SessionContext,
+    ) -> Step {
+        match self.stage {
+            Stage::Loaded if self.has_moved(context) => session.supersede(context),
+            Stage::Loaded => {
+                self.stage = Stage::Prepared;
+                session.evicting = session.connection;
+                return session.connection.map_or(Step::Goes, |old| Step::Evict(old, None));
+            }
+            Stage::Prepared => {
+                session.settle_will(resumes, context);
+                for stream in [MESSAGES, RETAINED] {
+                    self.ask(hash, context, Purpose::Barrier, api::stream_info(stream));
+                }
+                self.stage = Stage::Saved;
+                return Step::Goes;
+            }
+            _ => {}
+        }
+        context.effect(Effect::Takeover(server, hash, Takeover::Done));
+        Step::Done
+    }
+
     fn end(&mut self, hash: IdHash, session: &mut Session, context: &mut SessionContext) -> Step {
         session.sequence = 0;
+        let has_ended = matches!(self.job.work, Task::End { .. }) && !self.has_moved(context);
         let Some(record) = self.record.take() else { return Step::Done };
-        let seconds = i64::try_from(context.now / 1000).unwrap_or(i64::MAX);
-        let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
-        if matches!(self.job.work, Task::Expire) && !expired {
+        if !has_ended && !record.mqtt5.is_expired(context.now) {
             return Step::Done;
         }
         self.clear(&record, hash, context);
@@ -758,11 +824,16 @@ impl Flow {
         session: &mut Session,
         context: &mut SessionContext,
     ) -> Step {
+        if self.has_moved(context) {
+            session.supersede(context);
+            return Step::Done;
+        }
         let ms = u64::from(expiry) * 1000;
         match (self.stage, &mut self.record) {
             (Stage::Loaded, Some(record)) => {
-                let at = context.now.saturating_add(ms) / 1000;
-                let Mqtt5 { expiry: lasts, expires_at, .. } = &mut record.mqtt5;
+                let at = context.now.saturating_add(ms).div_ceil(1000);
+                let Mqtt5 { expiry: lasts, expires_at, has_will, .. } = &mut record.mqtt5;
+                *has_will = session.will.is_some();
                 *lasts = Some(expiry);
                 *expires_at = Some(i64::try_from(at).unwrap_or(i64::MAX));
                 self.save(hash, context);
@@ -770,7 +841,7 @@ impl Flow {
             }
             (Stage::Loaded, None) => Step::Done,
             _ => {
-                session.sequence = 0;
+                session.sequence = self.sequence;
                 // Add a second, because the record stores whole seconds.
                 Step::Rests(ms + 1000)
             }

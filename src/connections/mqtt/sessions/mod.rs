@@ -12,18 +12,21 @@
 //! Invariants: a connection gets its session only after the previous connection has left; two jobs never work on
 //! one session at the same time.
 
+mod budget;
 mod context;
 mod flow;
 mod migration;
 mod retained;
 mod streams;
 mod sweep;
+mod takeover;
 #[cfg(test)]
 mod tests;
 mod timers;
 
 pub use context::MAX_REQUESTED;
 pub use sweep::PublishCheck;
+pub use takeover::Takeover;
 
 use super::api::{ApiResponse, Failure, Request, code};
 use super::names::IdHash;
@@ -47,6 +50,9 @@ const EVICTION_MS: u64 = 5_000;
 const MAX_WILL_BYTES: u64 = 32 << 20;
 /// About what a delayed will takes besides its messages: its session and its timer.
 const WILL_OVERHEAD_BYTES: usize = 256;
+/// What is logged for a connection whose session a client on another server takes.
+const REMOTE_TAKEOVER: &str =
+    "Closing because a remote connection has started with the same client ID";
 
 /// The configuration of an account's sessions.
 #[derive(Clone, Debug)]
@@ -96,7 +102,7 @@ pub enum Work {
 }
 
 /// A CONNECT.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Connect {
     /// The client id.
     pub client_id: Box<str>,
@@ -106,6 +112,8 @@ pub struct Connect {
     pub ends: bool,
     /// Otherwise, the session expiry interval in seconds; `None` if it never expires.
     pub expiry: Option<u32>,
+    /// It has a will that a takeover does not simply discard, which is so in MQTT 5.
+    pub has_will: bool,
 }
 
 /// A SUBSCRIBE.
@@ -163,6 +171,8 @@ pub struct DelayedWill {
 pub struct Prepared {
     /// Its subject.
     pub subject: String,
+    /// Its reply subject, or empty.
+    pub reply: String,
     /// Its header.
     pub header: Vec<u8>,
     /// Its payload.
@@ -185,6 +195,8 @@ pub enum Outcome {
     Failed(String),
     /// The client id is flapping between connections: the connection ends.
     Flapping,
+    /// Its successor on another server may have published already, so it is too late for its will.
+    Superseded,
     /// The result of a SUBSCRIBE.
     Subscribed {
         /// The result for each filter, in order.
@@ -274,6 +286,9 @@ pub enum Effect {
     DeleteMarker(u64),
     /// Publish a will that is due.
     Publish(Vec<Prepared>),
+    /// Send a message about a session to the server with that hash. If nobody receives a request,
+    /// pass [`Takeover::Done`] to [`Sessions::takeover`].
+    Takeover(String, IdHash, Takeover),
     /// Write to the log.
     Log(Level, String),
 }
@@ -319,6 +334,11 @@ enum Task {
     Rest {
         expiry: u32,
     },
+    /// Serve a [`Takeover::Request`].
+    Yield {
+        server: String,
+        resumes: bool,
+    },
     /// The expiry interval has passed.
     Expire,
 }
@@ -334,6 +354,8 @@ enum Due {
     Will(IdHash),
     /// A new connection does not wait for the old one any longer.
     Eviction(IdHash, u64),
+    /// A new connection does not wait for the server of the old one any longer.
+    Takeover(IdHash),
 }
 
 /// The engine that manages the MQTT sessions of one account.
@@ -352,6 +374,8 @@ pub struct Sessions {
     wills: Meter,
     /// The queued sweeps, which run one at a time.
     sweeps: VecDeque<Sweep>,
+    /// See [`Sessions::stop`].
+    is_stopping: bool,
 }
 
 impl Sessions {
@@ -367,6 +391,7 @@ impl Sessions {
             due: Timers::new(),
             wills: Meter::default(),
             sweeps: VecDeque::new(),
+            is_stopping: false,
         }
     }
 
@@ -397,11 +422,54 @@ impl Sessions {
         due.into_iter().chain(self.context.next_deadline()).min()
     }
 
+    /// Prepares for a shutdown: refuses new connections, and publishes wills without their delay, since
+    /// they are only in memory.
+    pub fn stop(&mut self, now: u64) {
+        self.is_stopping = true;
+        self.sweeps.clear();
+        for (hash, _) in self.sessions.iter().filter(|(_, session)| session.will.is_some()) {
+            self.due.set(Due::Will(*hash), now);
+        }
+        self.tick(now);
+    }
+
+    /// Whether no session has a connection, a will or unfinished work.
+    pub fn is_idle(&self) -> bool {
+        self.sessions.is_empty()
+    }
+
+    /// Handles another server's message about a session.
+    pub fn takeover(&mut self, hash: IdHash, message: Takeover, now: u64) {
+        self.context.now = now;
+        match (message, self.sessions.get_mut(&hash)) {
+            (Takeover::Request { server, .. }, None) => {
+                return self.context.effect(Effect::Takeover(server, hash, Takeover::Done));
+            }
+            (Takeover::Request { server, resumes }, Some(session)) => {
+                session.jobs.retain(|job| !matches!(job.work, Task::Yield { .. }));
+                session
+                    .jobs
+                    .push_back(Job { connection: 0, work: Task::Yield { server, resumes } });
+                session.interrupt_retained();
+            }
+            (Takeover::Done, session) => {
+                self.due.cancel(Due::Takeover(hash));
+                let Some(flow) = session.and_then(|session| session.flow.as_mut()) else { return };
+                flow.took_over();
+            }
+        }
+        self.advance(hash);
+    }
+
     /// Handles an order from a connection.
     pub fn command(&mut self, command: Command, now: u64) {
         self.context.now = now;
         let Command { connection, session: hash, work } = command;
         let task = match work {
+            Work::Connect(_) if self.is_stopping => {
+                let refusal = Outcome::Failed("server is shutting down".to_owned());
+                return self.context.notify(connection, refusal);
+            }
             Work::Connect(connect) => {
                 if self.is_jailed(hash, now) {
                     self.jailed.insert(connection, now + JAIL_MS);
@@ -483,7 +551,12 @@ impl Sessions {
             return;
         };
         let messages = will.messages.clone();
-        let sizes = messages.iter().map(|m| m.subject.len() + m.header.len() + m.payload.len());
+        if self.is_stopping {
+            return self.context.effect(Effect::Publish(messages));
+        }
+        let sizes = messages
+            .iter()
+            .map(|m| m.subject.len() + m.reply.len() + m.header.len() + m.payload.len());
         let charge = self.wills.charge((sizes.sum::<usize>() + WILL_OVERHEAD_BYTES) as u64);
         if self.wills.total() > MAX_WILL_BYTES {
             let account = &self.context.settings.account;
@@ -508,9 +581,17 @@ impl Sessions {
     /// Handles JetStream's response to a removal marker that this server has published.
     pub fn marker_stored(&mut self, json: &[u8], now: u64) {
         self.context.now = now;
-        if let Some(sequence) = ApiResponse::read(json).ok().and_then(|response| response.seq) {
+        if let Some(sequence) = self.stored_sequence(json) {
             self.context.delete_marker_later(sequence);
         }
+    }
+
+    /// The sequence in a publish acknowledgement, unless it is from another domain: the streams on the
+    /// other side of a leafnode reply too, and count differently.
+    fn stored_sequence(&self, json: &[u8]) -> Option<u64> {
+        let response = ApiResponse::read(json).ok()?;
+        let domain = self.context.settings.session_domain.trim_end_matches('.');
+        response.seq.filter(|_| response.domain.as_deref().unwrap_or_default() == domain)
     }
 
     /// Fails a request that had no responders.
@@ -552,22 +633,15 @@ impl Sessions {
     /// Another server has stored the record of a session: a client of that id is connected there.
     pub fn noticed(&mut self, hash: IdHash, json: &[u8], now: u64) {
         self.context.now = now;
-        let Ok(response) = ApiResponse::read(json) else { return };
-        let Some(sequence) = response.seq else { return };
-        let domain = self.context.settings.session_domain.trim_end_matches('.');
-        if response.domain.as_deref().unwrap_or_default() != domain {
-            return;
-        }
+        let Some(sequence) = self.stored_sequence(json) else { return };
         let Some(session) = self.sessions.get_mut(&hash) else { return };
         if sequence < session.sequence {
             return;
         }
-        if let Some(old) = session.connection.take() {
-            session.interrupt_retained();
+        if session.connection.is_some() {
             self.flappers.insert(hash, now);
-            let text = "Closing because a remote connection has started with the same client ID";
-            self.context.effect(Effect::Expel(old, Some(text.to_owned())));
         }
+        session.supersede(&mut self.context);
         self.advance(hash);
     }
 
@@ -606,6 +680,7 @@ impl Sessions {
                 }
                 self.advance(hash);
             }
+            Due::Takeover(hash) => self.takeover(hash, Takeover::Done, self.context.now),
             Due::Eviction(hash, old) => {
                 let session = self.sessions.get_mut(&hash);
                 if let Some(session) = session.filter(|session| session.evicting == Some(old)) {
@@ -630,6 +705,7 @@ impl Sessions {
                     None => {
                         if session.connection.is_none() && session.will.is_none() {
                             self.sessions.remove(&hash);
+                            self.due.cancel(Due::Will(hash));
                         } else {
                             // Free the queue: thousands of sessions may be idle for hours.
                             session.jobs = VecDeque::new();
@@ -651,10 +727,16 @@ impl Sessions {
                 Step::Done => {}
                 Step::Evict(old, by) => {
                     self.flappers.insert(hash, self.context.now);
-                    self.context.effect(Effect::NotifyReplaced { by, old });
-                    self.context.effect(Effect::Expel(old, None));
+                    self.context.effects.extend(by.map(|by| Effect::NotifyReplaced { by, old }));
+                    let text = by.is_none().then(|| REMOTE_TAKEOVER.to_owned());
+                    self.context.effect(Effect::Expel(old, text));
                     session.flow = Some(flow);
                     self.due.set(Due::Eviction(hash, old), self.context.now + EVICTION_MS);
+                }
+                Step::TakesOver => {
+                    session.flow = Some(flow);
+                    let patience = self.context.settings.timeout_ms / 2;
+                    self.due.set(Due::Takeover(hash), self.context.now + patience);
                 }
                 Step::Left(connection, leave) => {
                     // A connection that was refused never owned the session.
@@ -693,8 +775,10 @@ enum Step {
     Goes,
     /// It has done its work.
     Done,
-    /// The first connection has to leave for the second one.
-    Evict(u64, u64),
+    /// The first connection has to leave for the second one, or for one on another server.
+    Evict(u64, Option<u64>),
+    /// It waits for [`Takeover::Done`].
+    TakesOver,
     /// The connection has left meanwhile.
     Left(u64, Box<Leave>),
     /// It is done, and the session expires after this many milliseconds.
@@ -707,6 +791,24 @@ impl Session {
         let connects =
             |job: &Job| job.connection == connection && matches!(job.work, Task::Connect(_));
         self.flow.as_ref().is_some_and(|flow| connects(&flow.job)) || self.jobs.iter().any(connects)
+    }
+
+    /// A new connection cancels the delayed will if it resumes the session. Otherwise the session has
+    /// ended, and the will is due.
+    fn settle_will(&mut self, resumes: bool, context: &mut SessionContext) {
+        if let Some(will) = self.will.take().filter(|_| !resumes) {
+            context.effect(Effect::Publish(will.messages));
+        }
+    }
+
+    /// Drops connection and will, because a client on another server already has the session.
+    fn supersede(&mut self, context: &mut SessionContext) {
+        self.will = None;
+        if let Some(old) = self.connection.take() {
+            self.interrupt_retained();
+            context.notify(old, Outcome::Superseded);
+            context.effect(Effect::Expel(old, Some(REMOTE_TAKEOVER.to_owned())));
+        }
     }
 
     fn interrupt_retained(&mut self) {

@@ -20,10 +20,10 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// The maximum number of batches that the connection may have outstanding.
 const MAX_BATCHES: usize = 8;
 
-/// Seconds since a message was stored. `now` is in milliseconds.
-fn age(time: &str, now: u64) -> u64 {
-    let stored = time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
-    (now / 1000).saturating_sub(u64::try_from(stored).unwrap_or(0))
+/// The time of a stored message in milliseconds since the epoch.
+fn millis(time: &str) -> u64 {
+    let stored = time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_millisecond);
+    u64::try_from(stored).unwrap_or(0)
 }
 
 /// A message for the filter of that number.
@@ -117,13 +117,11 @@ impl RetainedMessages {
                 None
             }
             Ok(mut retained) => {
-                if let Some(expiry) = message::expiry(&retained.header) {
-                    retained.age = age(&stored.time, context.now);
-                    if retained.age >= expiry {
-                        return None;
-                    }
+                retained.expires_at = message::expires_at(&retained.header, millis(&stored.time));
+                if retained.expires_at.is_some_and(|at| at <= context.now) {
+                    return None;
                 }
-                self.ready_bytes += subject.len() + retained.payload.len();
+                self.ready_bytes += subject.len() + retained.header.len() + retained.payload.len();
                 self.ready.push((at, subject, retained));
                 None
             }

@@ -2,7 +2,7 @@
 //! down, and retained messages whose publishers have lost the permission to publish them.
 
 use super::context::Purpose;
-use super::{ApiResponse, Effect, Failure, IdHash, Job, Sessions, Task};
+use super::{ApiResponse, Due, Effect, Failure, IdHash, Job, Sessions, Task};
 use crate::connections::mqtt::api;
 use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
 use crate::connections::mqtt::record::Record;
@@ -124,21 +124,26 @@ impl Sessions {
         self.sweep();
     }
 
-    /// Ends a session without a connection that has expired, or is a clean session left behind by this server.
+    /// Takes up a session whose timer or connection was lost with its server: it ends, or will expire.
     fn end_if_left(&mut self, message: &api::StoredMessage) {
         let Ok(record) = Record::decode(&message.payload()) else { return };
-        let seconds = i64::try_from(self.context.now / 1000).unwrap_or(i64::MAX);
-        let expired = record.mqtt5.expires_at.is_some_and(|at| at <= seconds);
-        let is_left = record.clean && record.origin == self.context.settings.server;
-        if !is_left && !expired {
+        let hash = IdHash::of(&record.id);
+        if self.sessions.contains_key(&hash) {
             return;
         }
-        let hash = IdHash::of(&record.id);
-        let session = self.sessions.entry(hash).or_default();
-        if session.connection.is_none() {
-            let work = Task::End { has_consumers: true, has_staged: true };
-            session.jobs.push_back(Job { connection: 0, work });
-        }
+        let work = match (record.mqtt5.deadline(), record.mqtt5.expiry) {
+            (Some(at), _) if at <= self.context.now => Task::Expire,
+            _ if record.origin != self.context.settings.server => return,
+            _ if record.clean => Task::End { has_consumers: true, has_staged: true },
+            (Some(at), _) => {
+                // Clients can write any time into a record.
+                let latest = self.context.now.saturating_add(u64::from(u32::MAX) * 1000);
+                return self.due.set(Due::Expiry(hash), at.min(latest));
+            }
+            (None, Some(expiry)) => Task::Rest { expiry },
+            (None, None) => return,
+        };
+        self.sessions.entry(hash).or_default().jobs.push_back(Job { connection: 0, work });
         self.advance(hash);
     }
 }

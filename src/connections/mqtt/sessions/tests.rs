@@ -177,6 +177,7 @@ struct World {
     forgotten: Vec<String>,
     deleted_markers: Vec<u64>,
     log: Vec<String>,
+    takeovers: Vec<Takeover>,
 }
 
 impl World {
@@ -191,6 +192,7 @@ impl World {
             forgotten: Vec::new(),
             deleted_markers: Vec::new(),
             log: Vec::new(),
+            takeovers: Vec::new(),
         }
     }
 
@@ -216,6 +218,7 @@ impl World {
                 Effect::Forget(subject) => self.forgotten.push(subject),
                 Effect::DeleteMarker(sequence) => self.deleted_markers.push(sequence),
                 Effect::Publish(messages) => self.published.extend(messages),
+                Effect::Takeover(_, _, message) => self.takeovers.push(message),
                 Effect::Log(_, text) => self.log.push(text),
             }
             self.sessions.check_invariants();
@@ -235,8 +238,13 @@ impl World {
     }
 
     fn connect(&mut self, connection: u64, client_id: &str, clean: bool) {
-        let connect =
-            Connect { client_id: client_id.into(), start_clean: clean, ends: clean, expiry: None };
+        let connect = Connect {
+            client_id: client_id.into(),
+            start_clean: clean,
+            ends: clean,
+            expiry: None,
+            has_will: false,
+        };
         self.command(connection, client_id, Work::Connect(connect));
     }
 
@@ -412,6 +420,7 @@ fn removal_markers_stay_long_enough_to_be_copied() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     world.sessions.marker_stored(br#"{"seq":77}"#, world.now);
+    world.sessions.marker_stored(br#"{"seq":5,"domain":"of the other side"}"#, world.now);
     world.pass(1);
     let header = b"NATS/1.0\r\nNmqtt-RFlags:-1\r\nNmqtt-ROrigin:SERVER00\r\n\r\n";
     let left_over = world.streams.store("$MQTT.rmsgs.a", header, b"");
@@ -436,15 +445,28 @@ fn the_oldest_of_too_many_removal_markers_is_deleted_early() {
 #[test]
 fn subscriptions_are_refused_one_by_one() {
     let mut world = World::new();
-    let mut settings = settings().consumers;
-    settings.max_ack_pending = 20_000;
-    world.sessions.set_consumers(settings);
     world.connect(1, "sub", false);
+    // Shared subscriptions count too, and leave room for three consumers.
+    let filters = (3..budget::MAX_CONSUMERS).map(|n| RequestedFilter {
+        filter: n.to_string(),
+        qos: 1,
+        options: StoredOptions::default(),
+        retained: false,
+        group: Some("group".to_owned()),
+    });
+    let shared = Subscribe { filters: filters.collect(), recorded: true, receive_maximum: 1 };
+    world.command(1, "sub", Work::Subscribe(shared.clone()));
+    assert!(world.granted().iter().all(|granted| granted.refused.is_none()));
     world.subscribe(1, "sub", &[("foo", 1), ("bar.>", 1), ("baz", 1), ("qux", 0)]);
     let refused = |granted: Vec<Granted>| -> Vec<bool> {
         granted.iter().map(|granted| granted.refused.is_some()).collect()
     };
     assert_eq!(refused(world.granted()), [false, false, true, false]);
+    assert_eq!(world.streams.record("sub").unwrap()["cons"]["foo"]["max_ack_pending"], 32);
+    let old = shared.filters[0].clone();
+    let filters = vec![old.clone(), RequestedFilter { filter: "new".to_owned(), ..old }];
+    world.command(1, "sub", Work::Subscribe(Subscribe { filters, ..shared }));
+    assert_eq!(refused(world.granted()), [false, true]);
     let unsubscribe = Work::Unsubscribe(vec!["bar.>".to_owned(), "none".to_owned()]);
     world.command(1, "sub", unsubscribe);
     assert!(matches!(world.last(), Outcome::Unsubscribed(found) if found == [true, false]));
@@ -488,8 +510,13 @@ fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
     for connection in 1..=clients {
         let client_id = format!("client-{connection}");
         let session = IdHash::of(&client_id);
-        let connect =
-            Connect { client_id: client_id.into(), start_clean: false, ends: false, expiry: None };
+        let connect = Connect {
+            client_id: client_id.into(),
+            start_clean: false,
+            ends: false,
+            expiry: None,
+            has_will: false,
+        };
         let work = Work::Connect(connect);
         world.sessions.command(Command { connection, session, work }, world.now);
         while let Some(effect) = world.sessions.poll_effect() {
@@ -506,8 +533,13 @@ fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
     assert_eq!(world.told().len() as u64, clients);
     // Nobody answers.
     let session = IdHash::of("late");
-    let connect =
-        Connect { client_id: "late".into(), start_clean: false, ends: false, expiry: None };
+    let connect = Connect {
+        client_id: "late".into(),
+        start_clean: false,
+        ends: false,
+        expiry: None,
+        has_will: false,
+    };
     let command = Command { connection: 9_999, session, work: Work::Connect(connect) };
     world.sessions.command(command, world.now);
     assert!(matches!(world.sessions.poll_effect(), Some(Effect::Ask(..))));
@@ -528,8 +560,13 @@ fn requests_do_not_time_out_while_earlier_ones_are_answered() {
     for connection in 1..=10 {
         let client_id = format!("client-{connection}");
         let session = IdHash::of(&client_id);
-        let connect =
-            Connect { client_id: client_id.into(), start_clean: false, ends: false, expiry: None };
+        let connect = Connect {
+            client_id: client_id.into(),
+            start_clean: false,
+            ends: false,
+            expiry: None,
+            has_will: false,
+        };
         world
             .sessions
             .command(Command { connection, session, work: Work::Connect(connect) }, world.now);
@@ -593,10 +630,21 @@ fn sessions_expire_and_wills_wait() {
     let mut world = World::new();
     let connect = |start_clean| {
         let expiry = Some(10);
-        Work::Connect(Connect { client_id: "v5".into(), start_clean, ends: false, expiry })
+        Work::Connect(Connect {
+            client_id: "v5".into(),
+            start_clean,
+            ends: false,
+            expiry,
+            has_will: false,
+        })
     };
     let leave = || {
-        let will = Prepared { subject: "will".into(), header: Vec::new(), payload: b"x".to_vec() };
+        let will = Prepared {
+            subject: "will".into(),
+            reply: String::new(),
+            header: Vec::new(),
+            payload: b"x".to_vec(),
+        };
         let will = Some(DelayedWill { after_ms: 5_000, messages: vec![will] });
         Leave { expiry: Some(10), will, ..Leave::default() }
     };
@@ -676,10 +724,20 @@ fn a_client_that_takes_no_retained_messages_does_not_block_its_successor() {
 fn a_will_is_due_after_its_own_delay_or_when_the_session_expires() {
     let mut world = World::new();
     let mut leave_after = |connection, after_ms, wait_ms| {
-        let connect =
-            Connect { client_id: "v5".into(), start_clean: false, ends: false, expiry: Some(10) };
+        let connect = Connect {
+            client_id: "v5".into(),
+            start_clean: false,
+            ends: false,
+            expiry: Some(10),
+            has_will: false,
+        };
         world.command(connection, "v5", Work::Connect(connect));
-        let will = Prepared { subject: "will".into(), header: Vec::new(), payload: Vec::new() };
+        let will = Prepared {
+            subject: "will".into(),
+            reply: String::new(),
+            header: Vec::new(),
+            payload: Vec::new(),
+        };
         let will = Some(DelayedWill { after_ms, messages: vec![will] });
         world.leave(connection, "v5", Leave { expiry: Some(10), will, ..Leave::default() });
         world.pass(wait_ms);
@@ -708,11 +766,91 @@ fn a_client_that_comes_back_leaves_neither_timers_nor_a_charge() {
     let mut world = World::new();
     let expiry = Some(1_000_000);
     for connection in 1..4 {
-        let connect = Connect { client_id: "v5".into(), start_clean: false, ends: false, expiry };
+        let connect = Connect {
+            client_id: "v5".into(),
+            start_clean: false,
+            ends: false,
+            expiry,
+            has_will: false,
+        };
         world.command(connection, "v5", Work::Connect(connect));
         assert_eq!((world.sessions.due.next_deadline(), world.sessions.wills.total()), (None, 0));
         let will = Some(DelayedWill { after_ms: 1_000_000, messages: Vec::new() });
         world.leave(connection, "v5", Leave { expiry, will, ..Leave::default() });
         world.pass(10);
     }
+}
+
+fn connect_for(seconds: u32) -> Work {
+    Work::Connect(Connect { client_id: "v5".into(), expiry: Some(seconds), ..Connect::default() })
+}
+
+/// Stores the record of the client `v5` as another server does.
+fn store_elsewhere(world: &mut World, has_will: bool) -> Value {
+    let record = json!({"origin": "OTHER000", "id": "v5", "mqtt5": {"has_will": has_will}});
+    let subject = format!("$MQTT.sess.{}", IdHash::of("v5"));
+    world.streams.store(&subject, b"", record.to_string().as_bytes());
+    record
+}
+
+#[test]
+fn a_session_does_not_expire_early() {
+    let mut world = World::new();
+    world.pass(900);
+    world.command(1, "v5", connect_for(1));
+    world.leave(1, "v5", Leave { expiry: Some(1), ..Leave::default() });
+    world.pass(999);
+    world.command(2, "v5", connect_for(1));
+    assert!(world.present().0);
+}
+
+#[test]
+fn sessions_expire_after_a_restart() {
+    for was_connected in [true, false] {
+        let mut world = World::new();
+        world.command(1, "v5", connect_for(10));
+        if !was_connected {
+            world.leave(1, "v5", Leave { expiry: Some(10), ..Leave::default() });
+        }
+        let mut world = World { streams: world.streams, ..World::new() };
+        world.connect(2, "other", true);
+        world.pass(9_000);
+        assert!(world.streams.record("v5").is_some());
+        world.pass(2_000);
+        assert_eq!(world.streams.record("v5"), None);
+    }
+}
+
+#[test]
+fn a_connection_that_ends_leaves_the_record_of_its_successor_elsewhere_alone() {
+    for ends in [true, false] {
+        let mut world = World::new();
+        world.command(1, "v5", connect_for(10));
+        let record = store_elsewhere(&mut world, false);
+        world.leave(
+            1,
+            "v5",
+            Leave { ends, expiry: Some(10), has_consumers: true, ..Leave::default() },
+        );
+        assert_eq!(world.streams.record("v5"), Some(record));
+    }
+}
+
+#[test]
+fn a_connect_waits_for_the_server_with_the_will_and_survives_its_last_write() {
+    let mut world = World::new();
+    world.connect(1, "other", true);
+    world.told();
+    store_elsewhere(&mut world, true);
+    world.command(2, "v5", connect_for(10));
+    assert_eq!(world.takeovers, [Takeover::Request { server: settings().server, resumes: true }]);
+    assert!(world.told().is_empty());
+    world.sessions.takeover(IdHash::of("v5"), Takeover::Done, world.now);
+    let Some(Effect::Ask(id, load)) = world.sessions.poll_effect() else { panic!() };
+    let outdated = world.streams.respond(&load);
+    store_elsewhere(&mut world, true);
+    world.sessions.replied(id, &outdated, world.now);
+    world.run();
+    assert!(world.present().0);
+    assert_eq!(Takeover::subject("a b\r\nPUB", IdHash::of("v5")), None);
 }

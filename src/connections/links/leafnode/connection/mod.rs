@@ -503,11 +503,37 @@ impl Leaf {
         }
     }
 
+    /// Whether the account's MQTT sessions are stored in a JetStream of which the peer is no part.
+    fn has_own_mqtt_sessions(&self, account: &Account, domain: &str) -> bool {
+        let options = self.link_state.server.options();
+        let own = &options.jetstream.domain;
+        let is_separate = if own.is_empty() {
+            // Only the side that dials knows whether it uses or extends the other side's JetStream.
+            self.dialed.is_some()
+                && options.mqtt.js_domain.is_empty()
+                && !options.default_js_domain.contains_key(&account.name)
+                && !(domain.is_empty() && options.may_extend_domain())
+        } else {
+            own != domain
+        };
+        let maps_api_elsewhere = account.mappings().is_some_and(|mappings| {
+            let request = b"$JS.API.STREAM.INFO.$MQTT_sess";
+            mappings.map_into(request, || 0, &mut Vec::new()) != Mapped::Unchanged
+        });
+        is_separate
+            && options.jetstream.enabled
+            && options.mqtt.port.is_set()
+            && !maps_api_elsewhere
+    }
+
     /// Binds the connection to an account and registers it.
     fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) -> bool {
         let server = self.link_state.server.clone();
         let Bound { account, mut rules, hub, .. } = bound;
         self.join_or_separate_jetstream(&mut rules, &account, domain);
+        if self.has_own_mqtt_sessions(&account, domain) {
+            rules.separate_mqtt_sessions(&server.options().jetstream.domain);
+        }
         let hub_accounts = self.dialed.is_some().then(|| server.links.hub_accounts.clone());
         if let Some(names) = &hub_accounts {
             names.lock().insert(account.name.clone(), bound.remote_account.clone());

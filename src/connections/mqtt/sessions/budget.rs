@@ -1,0 +1,44 @@
+//! How many consumers a session may have, and how much each may deliver ahead of acknowledgements.
+//!
+//! All consumers share the connection's one window, so packet ids do not limit their number. The
+//! budget limits the session's record, and the pending messages that JetStream tracks for it.
+
+use jetstream::config::ConsumerConfig;
+
+/// The consumers of one session. A filter that ends in `/#` has two.
+pub(super) const MAX_CONSUMERS: usize = 1_024;
+/// The sum of `max_ack_pending` up to which consumers get what is configured. The reference refuses more.
+const FULL_ACK_PENDING: u16 = u16::MAX;
+/// The `max_ack_pending` of the consumers beyond that sum.
+const REDUCED_ACK_PENDING: u16 = 32;
+
+/// What a session has left.
+pub(super) struct ConsumerBudget {
+    consumers: usize,
+    ack_pending: u16,
+}
+
+impl ConsumerBudget {
+    /// The budget of a session that has these consumers.
+    pub fn beside<'a>(existing: impl Iterator<Item = &'a ConsumerConfig>) -> ConsumerBudget {
+        let mut budget = ConsumerBudget { consumers: MAX_CONSUMERS, ack_pending: FULL_ACK_PENDING };
+        // The account's clients can write any number into a record.
+        existing.for_each(|it| budget.spend(u16::try_from(it.max_ack_pending).unwrap_or(u16::MAX)));
+        budget
+    }
+
+    /// Counts a new consumer and returns its `max_ack_pending`, or the reason to refuse it.
+    pub fn admit(&mut self, wanted: u16) -> Result<u16, String> {
+        if self.consumers == 0 {
+            return Err(format!("a session cannot have more than {MAX_CONSUMERS} consumers"));
+        }
+        let granted = wanted.min(self.ack_pending.max(REDUCED_ACK_PENDING));
+        self.spend(granted);
+        Ok(granted)
+    }
+
+    fn spend(&mut self, ack_pending: u16) {
+        self.consumers = self.consumers.saturating_sub(1);
+        self.ack_pending = self.ack_pending.saturating_sub(ack_pending);
+    }
+}
