@@ -11,6 +11,7 @@ use eventloop::{
 };
 use nats_server::base::config::options::Options;
 use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_server::base::process::allocator::Allocator;
 use nats_server::connections::worker::Worker;
 use nats_server::core::delivery::{Fanout, Message, Origin};
 use nats_server::core::peers::ClientShared;
@@ -18,6 +19,9 @@ use nats_server::core::subscription::{Destination, Subscription};
 use nats_server::server::Server;
 use std::net::{SocketAddr, TcpListener, TcpStream as StdStream};
 use std::sync::Arc;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 const BATCH: usize = 1_000;
 

@@ -8,12 +8,16 @@ use eventloop::Stager;
 use nats_server::base::config::options::Options;
 use nats_server::base::identity::node_hash;
 use nats_server::base::logging::Logger;
+use nats_server::base::process::allocator::Allocator;
 use nats_server::core::delivery::{Fanout, Kind, Message, Origin};
 use nats_server::core::internal::{Client, Inbox};
 use nats_server::server::Server;
 use std::collections::VecDeque;
 use std::hint::black_box;
 use std::sync::Arc;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 const MESSAGES: usize = 1_000;
 

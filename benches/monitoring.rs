@@ -18,6 +18,7 @@ use criterion::{
 use nats_server::base::config::options::Options;
 use nats_server::base::config::options::listen::Port;
 use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_server::base::process::allocator::Allocator;
 use nats_server::core::peers::ClientShared;
 use nats_server::server::Server;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -25,6 +26,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// A client that has said this.
 fn connect(address: SocketAddr, text: &str) -> TcpStream {

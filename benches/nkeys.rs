@@ -3,10 +3,14 @@
 #![allow(missing_docs)] // The functions that criterion's macros make have none.
 
 use criterion::{Criterion, criterion_group, criterion_main};
+use nats_server::base::process::allocator::Allocator;
 use nats_server::base::{identity, nkey};
 use nats_server::core::account::responses::reply_subject;
 use nkeys::KeyPair;
 use std::hint::black_box;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 const SEED: [u8; identity::NONCE_SEED_BYTES] = [7; identity::NONCE_SEED_BYTES];
 

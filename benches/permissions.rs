@@ -5,11 +5,15 @@
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use nats_server::base::config::options::auth::{Permissions as Configured, SubjectPermission};
+use nats_server::base::process::allocator::Allocator;
 use nats_server::core::auth::delivery_filter::DeliveryFilter;
 use nats_server::core::auth::permission_cache::PermissionCache;
 use nats_server::core::auth::permissions::Permissions;
 use std::hint::black_box;
 use std::sync::Arc;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 fn permissions(entries: usize) -> Permissions {
     let allow = (0..entries).map(|n| format!("orders.{n}.>")).collect();

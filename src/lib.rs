@@ -1,10 +1,12 @@
 //! nats-server: configuration, accounts, connection kinds, delivery and monitoring.
 //!
 //! The modules are layers, from the bottom up: [`base`], [`core`], [`connections`], [`services`] and
-//! [`server`].
+//! [`server`]. A program that embeds the server needs only [`embed`].
 
 pub mod base;
 pub mod connections;
 pub mod core;
 pub mod server;
 pub mod services;
+
+pub use server::embed;

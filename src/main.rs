@@ -5,13 +5,18 @@
 use nats_server::base::config::cli::{self, Action, Exit};
 use nats_server::base::config::environment::ProcessEnvironment;
 use nats_server::base::jwt::VerifiedClaims;
+use nats_server::base::process::allocator::{self, Allocator};
 use nats_server::base::process::signal_command::{self, SystemProcesses};
 use nats_server::server::Launch;
 use nats_server::server::startup;
 use std::io::Write;
 use std::process::ExitCode;
 
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
 fn main() -> ExitCode {
+    allocator::declare_global();
     let mut arguments: Vec<String> =
         std::env::args_os().map(|a| a.to_string_lossy().into_owned()).collect();
     let argv0 = if arguments.is_empty() { String::new() } else { arguments.remove(0) };

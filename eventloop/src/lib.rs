@@ -8,6 +8,7 @@
 
 mod egress;
 mod layer;
+mod local;
 mod mailbox;
 mod pool;
 mod reactor;
@@ -21,6 +22,7 @@ pub use egress::{
     Recovery, SHORT_BYTES, Staged, WriteMode,
 };
 pub use layer::{CloseReason, Decoded, Layer};
+pub use local::{LOCAL_PEER, LocalListener, local_pair};
 pub use mailbox::{Mailbox, Note, Sender};
 pub use mio::net::{TcpListener, TcpStream};
 pub use pool::{BLOCK_BYTES, Block, Pool};

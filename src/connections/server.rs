@@ -34,11 +34,15 @@ pub enum Listener {
     Mqtt,
     /// For clients of the HTTP gateway.
     Http,
+    /// For clients on the Unix socket.
+    Unix,
+    /// For clients in a program that embeds the server; there is no listening socket.
+    InProcess,
 }
 
 impl Listener {
     /// All listeners.
-    pub const ALL: [Listener; 7] = [
+    pub const ALL: [Listener; 9] = [
         Listener::Client,
         Listener::WebSocket,
         Listener::Route,
@@ -46,6 +50,8 @@ impl Listener {
         Listener::Gateway,
         Listener::Mqtt,
         Listener::Http,
+        Listener::Unix,
+        Listener::InProcess,
     ];
 
     /// The id by which a reactor knows it.
@@ -280,6 +286,9 @@ impl ServerConnections {
             info.port = port.address().map_or(0, |address| address.port().into());
             // The default URLs are those of the plain client port.
             info.connect_urls = self.websocket_urls();
+        }
+        if client.kind == ConnectionType::InProcess {
+            info.tls_available |= std::mem::take(&mut info.tls_required);
         }
         if self.lifetime.is_lame_duck() {
             // List only the other servers, so that clients move there.

@@ -134,9 +134,12 @@ impl Origin {
             Listener::Route => Origin::Route(None),
             Listener::Leaf => Origin::Leaf(None),
             Listener::Gateway => Origin::Gateway(None),
-            Listener::Client | Listener::WebSocket | Listener::Mqtt | Listener::Http => {
-                Origin::Client(listener)
-            }
+            Listener::Client
+            | Listener::WebSocket
+            | Listener::Mqtt
+            | Listener::Http
+            | Listener::Unix
+            | Listener::InProcess => Origin::Client(listener),
         }
     }
 }
@@ -163,6 +166,7 @@ fn accept_client(
     let shared = Arc::new(match listener {
         _ if hub.is_some() => shared.connected_by(ConnectionType::Mqtt),
         Listener::Http => shared.connected_by(ConnectionType::Http),
+        Listener::InProcess => shared.connected_by(ConnectionType::InProcess),
         _ => shared,
     });
     let room = server.client_opened(&shared);

@@ -26,6 +26,8 @@ pub enum StartError {
     Mqtt(String),
     /// The port of the HTTP gateway could not be opened.
     HttpGateway(String),
+    /// The Unix socket at that path could not be opened.
+    UnixSocket(String, io::Error),
     /// JetStream cannot run; the text is what the reference prints.
     JetStream(String),
     /// The system refused a thread, a poll or randomness.
@@ -41,6 +43,9 @@ impl std::fmt::Display for StartError {
             }
             StartError::Accounts(text) => f.write_str(text),
             StartError::JetStream(text) => write!(f, "Can't start JetStream: {text}"),
+            StartError::UnixSocket(path, e) => {
+                write!(f, "Unable to listen on Unix socket {path}: {e}")
+            }
             StartError::Monitor(e) => e.fmt(f),
             StartError::Advertise(text, e) => {
                 let what = "Error setting server INFO with ClientAdvertise value of";

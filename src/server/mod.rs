@@ -1,5 +1,6 @@
 //! The whole server, and its life: start, reload, stop.
 
+pub mod embed;
 mod error;
 mod launch;
 mod ports;

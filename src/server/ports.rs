@@ -6,7 +6,7 @@ use crate::base::listen::{self, listen};
 use crate::base::process::banner;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::links::{Cluster, Gateways, Leafnodes};
-use eventloop::TcpListener;
+use eventloop::{LocalListener, TcpListener};
 use std::io;
 use std::sync::Arc;
 
@@ -29,6 +29,21 @@ impl Server {
             StartError::WebSocket(format!("Unable to get websocket connect URLs: {e}"))
         })?;
         Ok(Some(TcpListener::from_std(listener)))
+    }
+
+    /// Opens the Unix socket for clients, if there is one.
+    pub(super) fn open_unix_socket(
+        &self,
+        options: &Options,
+    ) -> Result<Option<LocalListener>, StartError> {
+        let path = &options.unix_socket;
+        if path.is_empty() {
+            return Ok(None);
+        }
+        let listener = LocalListener::bind(path.as_ref())
+            .map_err(|e| StartError::UnixSocket(path.clone(), e))?;
+        self.log.noticef(format_args!("Listening for clients on Unix socket {path}"));
+        Ok(Some(listener))
     }
 
     /// Opens the MQTT port, if there is one.

@@ -41,7 +41,8 @@ impl Server {
         }
         if let Some(system) = System::start(self)? {
             self.ocsp.set_events(system.clone());
-            self.account_registry().results().connect(system.clone(), &self.info().server_name);
+            let events = Arc::downgrade(&system);
+            self.account_registry().results().connect(events, &self.info().server_name);
             let _ = self.hooks.events.set(system.clone());
             let _ = self.system.set(system);
         }
@@ -85,7 +86,9 @@ impl Server {
         let websocket = self.open_websocket(&options)?;
         let mqtt = self.open_mqtt(&options)?;
         let http = self.open_http_gateway(&options)?;
-        let clients = self.open_client_port(&options)?;
+        let mut unix = self.open_unix_socket(&options)?;
+        let clients =
+            (!options.no_client_port).then(|| self.open_client_port(&options)).transpose()?;
         self.hash_pool.start()?;
         self.authenticator().oidc().start(&self.log);
         let server = self.clone();
@@ -99,7 +102,7 @@ impl Server {
         let reactors = reactors.collect::<io::Result<Vec<_>>>()?;
         self.reactors.set_senders(reactors.iter().map(Reactor::sender).collect());
         let mut listeners = vec![
-            (Listener::Client, Some(clients)),
+            (Listener::Client, clients),
             (Listener::WebSocket, websocket),
             (Listener::Mqtt, mqtt),
             (Listener::Http, http),
@@ -116,6 +119,9 @@ impl Server {
                 if let Some(socket) = socket {
                     reactor.core().listen(listener.id(), socket)?;
                 }
+            }
+            if let Some(socket) = unix.take() {
+                reactor.core().listen_locally(Listener::Unix.id(), socket)?;
             }
             let server = self.connections().clone();
             self.lifetime.spawn(&format!("reactor-{index}"), move || {

@@ -130,10 +130,6 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
         return Err(fatal(&log, &format!("error starting profiler: {e}")));
     }
     announce(&server, &options, &log);
-    for error in server.authenticator().errors() {
-        log.errorf(format_args!("{error}"));
-    }
-    warn_of_claims(&options.resolver_preload, &log);
     if let Err(e) = limit {
         log.debugf(format_args!("The limit of open files could not be raised: {e}"));
     }
@@ -194,7 +190,7 @@ fn fatal(log: &Logger, text: &str) -> Exit {
 }
 
 /// Logs the startup banner with the server's name and id.
-fn introduce(server: &Server, options: &Options, log: &Logger) {
+pub(super) fn introduce(server: &Server, options: &Options, log: &Logger) {
     let info = server.info();
     let flags: Vec<(String, bool)> =
         options.feature_flags.iter().map(|(name, on)| (name.clone(), *on)).collect();
@@ -218,7 +214,7 @@ fn say(log: &Logger, lines: Vec<banner::Line>) {
 }
 
 /// Logs the notices and warnings about the configuration.
-fn announce(server: &Server, options: &Options, log: &Logger) {
+pub(super) fn announce(server: &Server, options: &Options, log: &Logger) {
     let file = (!options.config_file.is_empty())
         .then_some((options.config_file.as_str(), options.config_digest.as_str()));
     let claims: Vec<_> =
@@ -243,4 +239,8 @@ fn announce(server: &Server, options: &Options, log: &Logger) {
         has_default_js_domain: !options.default_js_domain.is_empty(),
     });
     say(log, lines);
+    for error in server.authenticator().errors() {
+        log.errorf(format_args!("{error}"));
+    }
+    warn_of_claims(&options.resolver_preload, log);
 }

@@ -2,9 +2,11 @@
 
 mod behaviour;
 mod config;
+mod embedding;
 mod internal;
 mod logging;
 mod monitoring;
 mod reload;
 mod system;
+mod unix_socket;
 mod websocket;

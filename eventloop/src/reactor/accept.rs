@@ -3,12 +3,14 @@
 use super::service::{ListenerId, Service};
 use super::{Core, KIND_ACCEPT, LISTENERS, Timer, WAKER};
 use crate::Token;
+use crate::local::LocalListener;
 use mio::Interest;
 use mio::net::{TcpListener, TcpStream};
+use mio::unix::SourceFd;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 /// Connections accepted in one pass.
@@ -17,8 +19,22 @@ const ACCEPTS_PER_PASS: usize = 128;
 const ACCEPT_PAUSE_MIN_MS: u64 = 10;
 const ACCEPT_PAUSE_MAX_MS: u64 = 1000;
 
+enum Socket {
+    Tcp(TcpListener),
+    Local(LocalListener),
+}
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Socket::Tcp(socket) => socket.as_fd(),
+            Socket::Local(local) => local.socket.as_fd(),
+        }
+    }
+}
+
 pub(super) struct Listener {
-    pub(super) socket: TcpListener,
+    socket: Socket,
     pause_ms: u64,
     /// Accepting failed and is tried again when a timer fires, not when somebody connects.
     pub(super) paused: bool,
@@ -37,7 +53,10 @@ impl Listener {
                 return Err(io::Error::from_raw_os_error(libc::EMFILE));
             }
         }
-        let accepted = self.socket.accept();
+        let accepted = match &self.socket {
+            Socket::Tcp(socket) => socket.accept(),
+            Socket::Local(socket) => socket.accept(),
+        };
         self.is_short = accepted.as_ref().is_ok_and(|(stream, _)| stream.as_raw_fd() >= kept_from);
         accepted
     }
@@ -48,10 +67,23 @@ impl<S: Service> Core<S> {
     ///
     /// # Errors
     /// When the listener cannot be registered with the poll.
-    pub fn listen(&mut self, id: ListenerId, mut socket: TcpListener) -> io::Result<()> {
+    pub fn listen(&mut self, id: ListenerId, socket: TcpListener) -> io::Result<()> {
+        self.add_listener(id, Socket::Tcp(socket))
+    }
+
+    /// Like [`Core::listen`], on a Unix socket.
+    ///
+    /// # Errors
+    /// When the listener cannot be registered with the poll.
+    pub fn listen_locally(&mut self, id: ListenerId, socket: LocalListener) -> io::Result<()> {
+        self.add_listener(id, Socket::Local(socket))
+    }
+
+    fn add_listener(&mut self, id: ListenerId, socket: Socket) -> io::Result<()> {
         let at = id.0 as usize;
         debug_assert!(at < WAKER - LISTENERS);
-        self.registry.register(&mut socket, mio::Token(LISTENERS + at), Interest::READABLE)?;
+        let source = &mut SourceFd(&socket.as_fd().as_raw_fd());
+        self.registry.register(source, mio::Token(LISTENERS + at), Interest::READABLE)?;
         if self.listeners.len() <= at {
             self.listeners.resize_with(at + 1, || None);
         }
@@ -69,10 +101,10 @@ impl<S: Service> Core<S> {
     /// Stops listening and closes the socket.
     pub fn unlisten(&mut self, id: ListenerId) {
         if let Some(l) = self.listeners.get_mut(id.0 as usize)
-            && let Some(mut l) = l.take()
+            && let Some(l) = l.take()
         {
             // The socket is closed below in any case, which also takes it out of the poll.
-            let _ = self.registry.deregister(&mut l.socket);
+            let _ = self.registry.deregister(&mut SourceFd(&l.socket.as_fd().as_raw_fd()));
         }
     }
 

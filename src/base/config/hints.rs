@@ -11,7 +11,7 @@ const TOP_LEVEL: &str = "\
     disable_sublist_cache no_sublist_cache default_sentinel authorization http https \
     http_port monitor_port https_port http_base_path cluster gateway leaf leafnodes websocket \
     ws mqtt store_dir storedir jetstream logfile log_file logfile_size_limit log_size_limit \
-    logfile_max_num log_max_num syslog remote_syslog pidfile pid_file ports_file_dir \
+    logfile_max_num log_max_num syslog remote_syslog pidfile pid_file ports_file_dir unix_socket \
     prof_port prof_block_rate max_control_line max_payload max_pending proxy_protocol \
     max_connections max_conn max_traced_msg_len max_subscriptions max_subs max_sub_tokens \
     max_subscription_tokens ping_interval ping_max tls ocsp ocsp_cache allow_non_tls \
@@ -28,7 +28,8 @@ const IN_BLOCKS: &str = "\
     acc account account_token_position accounts ack_wait ackwait advertise allow \
     allow_insecure_cipher_suites allow_responses allow_trace allow_when_ca_unreachable \
     allowed_accounts allowed_clockskew allowed_connection_types api_timeout auth_callout \
-    auth_hook auth_users authentication authorization batch ca_certs_match ca_file ca_timeout \
+    auth_hook auth_users authentication authorization authorization_header \
+    batch ca_certs_match ca_file ca_timeout \
     cache_ttl_when_next_update_unset cert_file cert_match cert_match_by \
     cert_match_skip_invalid cert_store certificates certs cipher cipher_suites clients \
     cluster cluster_advertise cluster_traffic compress compression connect_backoff \

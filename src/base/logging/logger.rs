@@ -79,6 +79,9 @@ pub enum AfterFatal {
     Continue,
 }
 
+/// Takes the messages of a server that a program embeds.
+pub type LogSink = Box<dyn Fn(Level, &str) + Send + Sync>;
+
 enum Sink {
     Stream { format: LineFormat, out: Box<dyn Write + Send> },
     File { format: LineFormat, file: RotatingFile },
@@ -105,6 +108,8 @@ pub struct Logger {
     shutting_down: AtomicBool,
     limiter: StatementLimiter,
     destination: Mutex<Destination>,
+    /// Replaces every configured destination.
+    custom: Option<LogSink>,
 }
 
 impl Default for Logger {
@@ -135,12 +140,18 @@ impl Logger {
             trace_verbose: AtomicBool::new(false),
             shutting_down: AtomicBool::new(false),
             limiter: StatementLimiter::new(),
+            custom: None,
             destination: Mutex::new(Destination {
                 sink: None,
                 options: LogOptions::default(),
                 line: Vec::new(),
             }),
         }
+    }
+
+    /// A logger that passes all messages to `sink`; options only set its switches.
+    pub fn to_sink(sink: LogSink) -> Self {
+        Logger { custom: Some(sink), ..Self::new() }
     }
 
     /// A logger that writes plain lines without prefix to `out`; for embedding and tests.
@@ -167,7 +178,8 @@ impl Logger {
     /// # Errors
     /// When it cannot be opened.
     pub fn open(&self, options: &LogOptions) -> Result<OpenedLog, LogError> {
-        Ok(OpenedLog { sink: open_sink(options)?, options: options.clone() })
+        let sink = if self.custom.is_some() { None } else { open_sink(options)? };
+        Ok(OpenedLog { sink, options: options.clone() })
     }
 
     /// Replaces destination and switches by those of [`Logger::open`].
@@ -393,6 +405,9 @@ impl Logger {
     }
 
     fn deliver(&self, level: Level, verbose: bool, about: &About<'_>, message: &[u8]) {
+        if let Some(sink) = &self.custom {
+            return sink(level, &String::from_utf8_lossy(message));
+        }
         let now = SystemTime::now();
         let mut destination = self.destination.lock();
         // Another destination with other switches may have come while the line was rendered.

@@ -7,6 +7,19 @@
 //! Static builds use it too, because musl's allocator has one lock for all threads. Other builds than those and
 //! x86-64 Linux keep the system's allocator: jemalloc is built for a largest page size, which differs among Arm
 //! machines. `packaging/build` chooses 64 KiB there.
+//!
+//! The library installs no allocator: the command and the benches make [`Allocator`] the global one.
+
+pub use imp::Allocator;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+static IS_GLOBAL: AtomicBool = AtomicBool::new(false);
+
+/// Declares that [`Allocator`] is the global one, so that the server may tune it and report its figures.
+pub fn declare_global() {
+    IS_GLOBAL.store(true, Ordering::Relaxed);
+}
 
 /// Figures of the allocator, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,7 +33,7 @@ pub struct Heap {
 impl Heap {
     /// Asks the allocator. `None` where it does not tell.
     pub fn read() -> Option<Heap> {
-        imp::read()
+        IS_GLOBAL.load(Ordering::Relaxed).then(imp::read).flatten()
     }
 
     /// Obtained, but not in use.
@@ -32,18 +45,22 @@ impl Heap {
 /// Lets threads that serve clients interrupt those that give memory back, which are busy after a large purge.
 pub fn give_way() {
     static ONCE: std::sync::Once = std::sync::Once::new();
+    if !IS_GLOBAL.load(Ordering::Relaxed) {
+        return;
+    }
     // New threads inherit the time slice of the one that starts them.
     ONCE.call_once(|| super::scheduling::in_background(imp::restart_threads));
 }
 
-#[cfg(all(target_os = "linux", any(target_env = "musl", target_arch = "x86_64")))]
+#[cfg(all(
+    feature = "jemalloc",
+    target_os = "linux",
+    any(target_env = "musl", target_arch = "x86_64")
+))]
 mod imp {
     use super::Heap;
     use tikv_jemalloc_ctl::{background_thread, epoch, stats};
-    use tikv_jemallocator::Jemalloc;
-
-    #[global_allocator]
-    static ALLOCATOR: Jemalloc = Jemalloc;
+    pub use tikv_jemallocator::Jemalloc as Allocator;
 
     pub fn restart_threads() {
         // Without its threads, the allocator gives memory back from those that call it.
@@ -63,8 +80,14 @@ mod imp {
     }
 }
 
-#[cfg(not(all(target_os = "linux", any(target_env = "musl", target_arch = "x86_64"))))]
+#[cfg(not(all(
+    feature = "jemalloc",
+    target_os = "linux",
+    any(target_env = "musl", target_arch = "x86_64")
+)))]
 mod imp {
+    pub use std::alloc::System as Allocator;
+
     pub fn restart_threads() {}
 
     pub fn read() -> Option<super::Heap> {
@@ -72,10 +95,18 @@ mod imp {
     }
 }
 
-#[cfg(all(test, target_os = "linux", any(target_env = "musl", target_arch = "x86_64")))]
+#[cfg(all(
+    test,
+    feature = "jemalloc",
+    target_os = "linux",
+    any(target_env = "musl", target_arch = "x86_64")
+))]
 mod tests {
     use super::*;
     use std::time::{Duration, Instant};
+
+    #[global_allocator]
+    static ALLOCATOR: Allocator = Allocator;
 
     /// More than the tests beside this one use.
     const LARGE: u64 = 256 << 20;
@@ -83,6 +114,7 @@ mod tests {
     /// The C library's allocator kept 2.4 GB of connections that had gone.
     #[test]
     fn what_is_freed_goes_back_to_the_system() {
+        declare_global();
         give_way();
         let piece = || std::hint::black_box(vec![1_u8; 4000]);
         let mut pieces: Vec<Vec<u8>> = (0..LARGE / 4000).map(|_| piece()).collect();

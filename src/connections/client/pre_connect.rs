@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 
 /// Timeout for a PROXY protocol header to begin, and again for it to end.
 const PROXY_TIMEOUT_MS: u64 = 5_000;
+/// How long an in-process client has to begin TLS first, before it gets INFO in the clear.
+const IN_PROCESS_FALLBACK: Duration = Duration::from_millis(50);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
@@ -70,20 +72,18 @@ impl Client {
         }
         let tls = self.server.tls_for(self.shared.kind);
         let tls_first = tls.as_ref().is_some_and(|tls| tls.handshake_first);
-        let fallback = tls.as_ref().map_or(Duration::ZERO, |tls| tls.fallback);
+        let (fallback, proxied) = match self.shared.kind {
+            ConnectionType::InProcess => (IN_PROCESS_FALLBACK, false),
+            _ => (tls.as_ref().map_or(Duration::ZERO, |tls| tls.fallback), settings.proxy_protocol),
+        };
         if !tls_first {
-            self.send_first_info(io, false, settings.proxy_protocol);
+            self.send_first_info(io, false, proxied);
         }
         if !room {
             return self.refuse_over_limit(io);
         }
-        let opening = PreConnect {
-            stage: Stage::FirstByte,
-            deadline: io.now,
-            tls,
-            proxied: settings.proxy_protocol,
-            tls_first,
-        };
+        let opening =
+            PreConnect { stage: Stage::FirstByte, deadline: io.now, tls, proxied, tls_first };
         self.opening = Some(Box::new(opening));
         if tls_first && !fallback.is_zero() {
             self.enter(io, Stage::FirstByte, ticks(fallback));
@@ -134,7 +134,7 @@ impl Client {
         match &opening.tls {
             None => self.opened(settings, io),
             Some(_)
-                if settings.allow_non_tls
+                if (settings.allow_non_tls || self.shared.kind == ConnectionType::InProcess)
                     && !opening.tls_first
                     && self.shared.kind != ConnectionType::Http =>
             {

@@ -6,6 +6,7 @@ use super::frames::Framing;
 use super::origin::Origins;
 use crate::base::config::options::Options;
 use crate::base::config::options::websocket::WebsocketOptions;
+use crate::base::jwt::decode_user;
 use crate::core::auth::ConnectOptions;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use data_encoding::BASE64;
@@ -71,7 +72,7 @@ fn bad(reason: impl Into<String>) -> Refusal {
     Refusal::new("400 Bad Request", reason)
 }
 
-/// Credentials that a browser keeps for the page, and the page cannot read.
+/// Credentials in the upgrade request: its cookies, and its `Authorization` header.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Cookies {
     jwt: String,
@@ -127,6 +128,7 @@ pub struct Rules {
     mqtt: bool,
     /// Names of cookies: of the user JWT, the user, the password, the token.
     cookies: [String; 4],
+    authorization_header: bool,
     /// The configured response headers, each with its line end.
     headers: String,
 }
@@ -169,6 +171,7 @@ impl Rules {
             compression: o.websocket.compression,
             mqtt: o.mqtt.port.is_set(),
             cookies: [jwt_cookie, user_cookie, pass_cookie, token_cookie].map(Clone::clone),
+            authorization_header: o.websocket.authorization_header,
             headers: headers.map(|(name, value)| format!("{name}: {value}\r\n")).collect(),
         }
     }
@@ -284,6 +287,18 @@ impl Rules {
                 None => continue,
             };
             value.clone_into(field);
+        }
+        if self.authorization_header
+            && let Some((scheme, token)) =
+                headers.get("Authorization").and_then(|it| it.split_once(' '))
+            && scheme.eq_ignore_ascii_case("Bearer")
+        {
+            let token = token.trim_start();
+            token.clone_into(if decode_user(token).is_ok() {
+                &mut found.jwt
+            } else {
+                &mut found.token
+            });
         }
         (found != Cookies::default()).then(|| Box::new(found))
     }

@@ -387,6 +387,18 @@ impl Account {
         *self.stream_imports.write() = imports.into();
     }
 
+    /// Drops subscriptions, imports and pending responses after a shutdown. They refer back to accounts
+    /// and to the server, which would otherwise never be freed.
+    pub(crate) fn dissolve(&self) {
+        self.unsubscribe_many(&self.sublist.all());
+        self.set_stream_imports(Vec::new());
+        *self.service_imports.write() = Arc::default();
+        *self.shadowed.lock() = Shadowed::default();
+        if let Some(responses) = self.responses.get() {
+            responses.clear();
+        }
+    }
+
     /// Creates the shadows of an internal client's subscription, and keeps them current until it ends.
     pub(crate) fn subscribed_internally(self: &Arc<Self>, subscription: &Arc<Subscription>) {
         self.shadowed.lock().add(self, subscription);

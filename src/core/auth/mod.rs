@@ -9,6 +9,7 @@
 
 pub mod callout;
 mod connect;
+pub mod custom;
 pub mod delivery_filter;
 pub mod jwt_user;
 pub mod key_cache;
@@ -38,6 +39,7 @@ use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::auth::callout::{CalloutTarget, Policy};
 use crate::core::auth::jwt_user::{Fetched, JwtUser};
 use crate::core::auth::operators::Operators;
+use custom::CustomAuthenticator;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use jetstream::rate_limit::RateLimit;
 use jiff::Timestamp;
@@ -284,6 +286,8 @@ pub struct Authenticator {
     operators: Option<Operators>,
     /// The configured auth callout.
     callout: Option<Arc<AuthCallout>>,
+    /// Decides in place of all configured rules.
+    custom: Option<CustomAuthenticator>,
     /// What could not be compiled, for the log.
     errors: Vec<String>,
 }
@@ -395,6 +399,7 @@ impl Authenticator {
             trusted_proxies: trusted.iter().filter_map(|key| nkey::verifier(key)).collect(),
             operators: Operators::of(o),
             callout: o.auth_callout.clone().map(Arc::new),
+            custom: None,
             errors,
         }
     }
@@ -403,7 +408,13 @@ impl Authenticator {
     #[must_use]
     pub fn following(mut self, before: &Authenticator) -> Authenticator {
         self.oidc.inherit(&before.oidc);
-        self
+        self.with_custom(before.custom.clone())
+    }
+
+    /// Leaves all decisions to a program that embeds the server.
+    #[must_use]
+    pub fn with_custom(self, custom: Option<CustomAuthenticator>) -> Authenticator {
+        Authenticator { custom, ..self }
     }
 
     /// The OpenID Connect providers.
@@ -424,6 +435,7 @@ impl Authenticator {
     /// Whether a connection must authenticate.
     pub fn required(&self) -> bool {
         self.operators.is_some()
+            || self.custom.is_some()
             || !self.oidc.is_empty()
             || !self.users.is_empty()
             || !self.nkeys.is_empty()
@@ -446,9 +458,9 @@ impl Authenticator {
         }
     }
 
-    /// Whether there are users, by name or by nkey.
+    /// Whether configured users apply, by name or by nkey.
     pub fn has_users(&self) -> bool {
-        !self.users.is_empty() || !self.nkeys.is_empty()
+        self.custom.is_none() && (!self.users.is_empty() || !self.nkeys.is_empty())
     }
 
     /// The account of the user of that name.
@@ -475,7 +487,10 @@ impl Authenticator {
 
     /// Whether connections get a challenge to sign.
     pub fn needs_nonce(&self) -> bool {
-        self.operators.is_some() || !self.nkeys.is_empty() || !self.trusted_proxies.is_empty()
+        self.operators.is_some()
+            || self.custom.is_some()
+            || !self.nkeys.is_empty()
+            || !self.trusted_proxies.is_empty()
     }
 
     /// Errors in the configured permissions and auth callout, to be logged.
@@ -492,12 +507,15 @@ impl Authenticator {
     }
 
     /// Decides about an attempt. The first rule that applies is the only one: a signature of a
-    /// proxy, OIDC tokens, nkeys, users, then the single token or user.
+    /// proxy, a custom authenticator, OIDC tokens, nkeys, users, then the single token or user.
     pub fn decide(&self, attempt: &mut Attempt<'_>) -> Decision {
         let trusted_proxy = match self.proxy(attempt) {
             Ok(trusted) => trusted,
             Err(denial) => return Decision::Denied(denial),
         };
+        if let Some(custom) = &self.custom {
+            return custom::decide(custom, attempt);
+        }
         if let Some(callout) = &self.callout {
             attempt.subjected = Some(CalloutTarget {
                 policy: Policy::Configured(callout.clone()),

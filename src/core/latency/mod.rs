@@ -17,7 +17,7 @@ use crate::core::events::Events;
 use crate::core::peers::{ClientInfo, ClientShared};
 use sampling::HeaderMap;
 use serde::Serialize;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Instant, SystemTime};
 
 const TYPE: &str = "io.nats.server.metric.v1.service_latency";
@@ -175,7 +175,7 @@ impl Report {
 /// The sink for latency measurements, shared by all accounts of a server.
 #[derive(Default)]
 pub struct Results {
-    system: OnceLock<Arc<dyn Events>>,
+    system: OnceLock<Weak<dyn Events>>,
     /// The suffix of measured requests' reply subjects, which holds the hash of this server's name.
     suffix: OnceLock<Vec<u8>>,
     /// Requests of other servers' clients that are measured.
@@ -184,7 +184,7 @@ pub struct Results {
 
 impl Results {
     /// Starts publishing results through `system`, under this server's name.
-    pub fn connect(&self, system: Arc<dyn Events>, server_name: &str) {
+    pub fn connect(&self, system: Weak<dyn Events>, server_name: &str) {
         // A server starts once.
         let hash = crate::base::identity::node_hash(server_name);
         let _ = self.suffix.set(format!(".{hash}.T").into_bytes());
@@ -216,7 +216,7 @@ impl Results {
         reply: &[u8],
     ) {
         let report = self.report(account, export, || tracked.replied_elsewhere());
-        if let (Some(system), Some(report)) = (self.system.get(), report) {
+        if let (Some(system), Some(report)) = (self.system.get().and_then(Weak::upgrade), report) {
             system.half_measured(PartialLatency::Ours(report, reply.to_vec()));
         }
     }
@@ -224,7 +224,7 @@ impl Results {
     /// If another server is measuring the request that a local client responds to, sends it this server's half.
     #[cold]
     pub fn responses(&self, account: &Account, reply: &[u8], responder: &ClientShared) {
-        if let Some(system) = self.system.get()
+        if let Some(system) = self.system.get().and_then(Weak::upgrade)
             && let Some(told) = self.requests.replied(&account.name, reply, responder)
         {
             system.half_measured(PartialLatency::Theirs(told));
@@ -250,7 +250,7 @@ impl Results {
         measure: impl FnOnce() -> Measurement,
     ) {
         if let (Some(system), Some(report)) =
-            (self.system.get(), self.report(account, export, measure))
+            (self.system.get().and_then(Weak::upgrade), self.report(account, export, measure))
         {
             system.measured(report);
         }

@@ -255,7 +255,8 @@ impl ServerCore {
 
     /// Whether clients can connect.
     pub fn is_ready(&self) -> bool {
-        self.address.get().is_some() && !self.lifetime.is_lame_duck() && !self.is_shutting_down()
+        let has_started = self.address.get().is_some() || self.ticks_from.get().is_some();
+        has_started && !self.lifetime.is_lame_duck() && !self.is_shutting_down()
     }
 
     /// Whether shutdown has begun.

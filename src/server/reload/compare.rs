@@ -135,6 +135,8 @@ fn extensions(old: &Options, new: &Options, changes: &mut Vec<Change>) -> Result
     fixed_fields!("HTTPGateway", was, is, "Host" host, "Port" port,);
     // Connections that are being accepted have decided already whether they wait for a handshake.
     fixed("HTTPGatewayTLS", &was.tls.is_some(), &is.tls.is_some())?;
+    fixed("UnixSocket", &old.unix_socket, &new.unix_socket)?;
+    fixed_fields!("Websocket", old.websocket, new.websocket, "AuthorizationHeader" authorization_header,);
     let all = [
         (old.read_permissions != new.read_permissions, Change::ReadPermissions),
         (old.rate_limit != new.rate_limit, Change::RateLimit),
@@ -154,7 +156,7 @@ fn listening(
     fixed("ServerName", &old.server_name, &new.server_name)?;
     fixed("Host", &old.host, &new.host)?;
     // A port chosen by the system stays what it is.
-    if !new.port.is_random() {
+    if !new.port.is_random() && !new.no_client_port {
         fixed("Port", &i64::from(running.port), &new.port.configured())?;
     }
     if old.client_advertise != new.client_advertise {

@@ -49,12 +49,20 @@ use std::time::SystemTime;
 /// # Errors
 /// Returns a message for the operator; nothing is changed then.
 pub fn reload(server: &Arc<Server>) -> Result<(), String> {
+    reload_from(server, || load(server))
+}
+
+/// Like [`reload`], with the validated options that `load` returns.
+pub(super) fn reload_from(
+    server: &Arc<Server>,
+    load: impl FnOnce() -> Result<Options, String>,
+) -> Result<(), String> {
     let _one_at_a_time = server.begin_reload();
     if server.lifetime.is_shutting_down() {
         return Err("the server is shutting down".to_owned());
     }
     let old = server.options();
-    let mut new = load(server)?;
+    let mut new = load()?;
     if !new.jetstream.enabled {
         // Keep this non-reloadable value for when JetStream is enabled again.
         new.jetstream.max_concurrent_io = old.jetstream.max_concurrent_io;

@@ -213,3 +213,22 @@ fn the_time_to_log_in_is_that_of_the_block() {
     assert_eq!(lines, ["-ERR 'Authentication Timeout'"]);
     assert_eq!(goodbye, Some((1008, "Authentication Timeout".to_owned())));
 }
+
+#[test]
+fn the_authorization_header_counts_where_it_is_enabled() {
+    let (enabled, token) = ("authorization_header: true", "authorization { token: secret }");
+    let header = |value: &str| format!("Authorization: {value}\r\n");
+    assert!(!accepts(&start("", token), &header("Bearer secret"), ""));
+    let server = start(enabled, token);
+    assert!(accepts(&server, &header("bearer secret"), ""));
+    assert!(!accepts(&server, &header("Bearer secret"), "\"auth_token\":\"wrong\""));
+    for value in ["Bearer wrong", "Bearer", "Basic secret", "secret"] {
+        assert!(!accepts(&server, &header(value), ""), "{value}");
+    }
+    let tenant = Tenant::new("A");
+    let server = start(enabled, &Realm::new().memory(&[&tenant]));
+    for is_bearer in [true, false] {
+        let jwt = tenant.user_with(|claims| claims.user.bearer_token = is_bearer).jwt;
+        assert_eq!(accepts(&server, &header(&format!("Bearer {jwt}")), ""), is_bearer);
+    }
+}

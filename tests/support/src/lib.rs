@@ -487,6 +487,12 @@ impl Wire {
     /// Over a connection that was made elsewhere; reads nothing.
     pub fn over(stream: TcpStream) -> Wire {
         stream.set_nodelay(true).expect("nodelay");
+        Wire::over_socket(stream)
+    }
+
+    /// Over any stream socket, such as a Unix one; reads nothing.
+    pub fn over_socket(socket: impl Into<std::os::fd::OwnedFd>) -> Wire {
+        let stream = TcpStream::from(socket.into());
         stream.set_read_timeout(Some(DEADLINE)).expect("timeout");
         stream.set_write_timeout(Some(DEADLINE)).expect("timeout");
         Wire { stream, buffer: Vec::new(), pings: None, info: serde_json::Value::Null }

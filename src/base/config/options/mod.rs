@@ -66,6 +66,10 @@ pub struct Options {
     pub host: String,
     /// `port`, `listen`.
     pub port: Port,
+    /// The client port stays closed. Only a program that embeds the server sets this.
+    pub no_client_port: bool,
+    /// `unix_socket`, which the reference does not have: a path where clients connect too.
+    pub unix_socket: String,
     /// `client_advertise`: `host[:port]` told to clients and cluster instead of the listener's.
     pub client_advertise: String,
     /// `proxy_protocol`: client connections begin with a PROXY protocol header.

@@ -44,8 +44,21 @@ impl Options {
         environment: &dyn Environment,
         text: &str,
     ) -> Result<Report, ConfigError> {
+        self.load_text_with(environment, &UnverifiedClaims, text)
+    }
+
+    /// Reads a configuration that is no file.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if the text cannot be parsed or has errors.
+    pub fn load_text_with(
+        &mut self,
+        environment: &dyn Environment,
+        claims: &dyn ClaimsDecoder,
+        text: &str,
+    ) -> Result<Report, ConfigError> {
         let table = lang::parse_text(environment, text.as_bytes())?;
-        self.load_table(environment, &UnverifiedClaims, "", &table)
+        self.load_table(environment, claims, "", &table)
     }
 
     fn load_table(
@@ -175,6 +188,7 @@ impl Loader<'_> {
             "syslog" => options.set_switch(Switch::Syslog, boolean(value)?),
             "remote_syslog" => options.remote_syslog = string(value)?,
             "pidfile" | "pid_file" => options.pid_file = string(value)?,
+            "unix_socket" => options.unix_socket = string(value)?,
             "ports_file_dir" => options.ports_file_dir = string(value)?,
             "prof_port" => options.prof_port = port(value)?,
             "prof_block_rate" => options.prof_block_rate = integer(value)?,

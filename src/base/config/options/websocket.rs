@@ -30,6 +30,8 @@ pub struct WebsocketOptions {
     pub pass_cookie: String,
     /// `token_cookie`.
     pub token_cookie: String,
+    /// `authorization_header`, which the reference does not have: a bearer token in the upgrade logs in.
+    pub authorization_header: bool,
     /// `authorization { user }`.
     pub username: String,
     /// `authorization { password }`.
@@ -119,6 +121,7 @@ impl Loader<'_> {
                 "user_cookie" => websocket.user_cookie = string(value)?,
                 "pass_cookie" => websocket.pass_cookie = string(value)?,
                 "token_cookie" => websocket.token_cookie = string(value)?,
+                "authorization_header" => websocket.authorization_header = boolean(value)?,
                 "no_auth_user" => websocket.no_auth_user = free_text(value)?,
                 "headers" => self.websocket_headers(websocket, value),
                 "ping_interval" => {

@@ -109,6 +109,9 @@ fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
 
 /// Where clients can connect to this server.
 fn own_connect_urls(server: &ServerConnections, options: &Options) -> Vec<String> {
+    if options.no_client_port {
+        return Vec::new();
+    }
     let port = server.address().map_or(0, |address| address.port());
     let interfaces = interface_addresses();
     // The advertised address was validated at startup.

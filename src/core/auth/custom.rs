@@ -1,0 +1,82 @@
+//! Logins that a program which embeds the server decides; see docs/embedding.md.
+
+use super::{Attempt, Configured, ConnectOptions, Decision, Denial, Permissions, User};
+use crate::base::config::options::auth::{ConnectionType, ConnectionTypes};
+use crate::base::config::secret::Secret;
+use crate::base::tls::peer::Peer;
+use crate::core::account::GLOBAL_ACCOUNT;
+use jetstream::rate_limit::RateLimit;
+use std::net::IpAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+/// What a connection presents.
+#[non_exhaustive]
+pub struct LoginRequest<'a> {
+    /// Its CONNECT, with user, password, token, nkey and signature. Nothing of it is verified.
+    pub connect: &'a ConnectOptions,
+    /// The challenge in its INFO.
+    pub nonce: &'a str,
+    /// How it is connected.
+    pub kind: ConnectionType,
+    /// Its address; `None` in the process and on the Unix socket.
+    pub address: Option<IpAddr>,
+    /// The names in its TLS certificate, if it presented one.
+    pub certificate: Option<&'a Peer>,
+}
+
+/// What an admitted connection may do. The default is everything, in the global account.
+#[derive(Clone, Debug, Default)]
+pub struct Grant {
+    /// A configured account.
+    pub account: Option<String>,
+    /// What it may publish and subscribe to.
+    pub permissions: Option<Configured>,
+}
+
+/// Admits a connection, or refuses it with `None`.
+pub type CustomAuthenticator = Arc<dyn Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync>;
+
+pub(super) fn decide(custom: &CustomAuthenticator, attempt: &Attempt<'_>) -> Decision {
+    let request = LoginRequest {
+        connect: attempt.options,
+        nonce: attempt.nonce,
+        kind: attempt.kind,
+        address: Some(attempt.address).filter(|address| !address.is_unspecified()),
+        certificate: attempt.peer,
+    };
+    // A peer chooses the input, and must not be able to end a reactor with it.
+    let user = match catch_unwind(AssertUnwindSafe(|| custom(&request))) {
+        Ok(None) => return Decision::Denied(Denial::plain()),
+        Ok(Some(grant)) => user_of(&grant, attempt),
+        Err(_) => Err("it panicked".to_owned()),
+    };
+    match user {
+        Ok(user) => Decision::Granted(Some(Arc::new(user))),
+        Err(text) => {
+            let error = Some(format!("Custom authenticator failed: {text}"));
+            Decision::Denied(Denial { error, ..Denial::plain() })
+        }
+    }
+}
+
+fn user_of(grant: &Grant, attempt: &Attempt<'_>) -> Result<User, String> {
+    let name = grant.account.as_deref().unwrap_or(GLOBAL_ACCOUNT);
+    let account = (attempt.find)(name).ok_or_else(|| format!("there is no account {name:?}"))?;
+    let permissions = match grant.permissions.as_ref().map(Permissions::compile) {
+        Some((_, errors)) if !errors.is_empty() => return Err(errors.join("; ")),
+        compiled => compiled.map(|(permissions, _)| Arc::new(permissions)),
+    };
+    let ConnectOptions { nkey, user, .. } = &*attempt.options;
+    Ok(User {
+        name: if nkey.is_empty() { user } else { nkey }.clone(),
+        password: Secret::default(),
+        account,
+        permissions,
+        connection_types: ConnectionTypes::default(),
+        proxy_required: false,
+        rate_limit: RateLimit::default(),
+        is_oidc: false,
+        token: None,
+    })
+}

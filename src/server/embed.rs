@@ -1,0 +1,244 @@
+//! The server as a part of another program; see docs/embedding.md.
+//!
+//! Unlike [`startup`](super::startup), nothing here touches what belongs to the process: signals, the
+//! panic hook, the allocator, resource limits or the exit status.
+
+pub use crate::base::config::options::Options;
+pub use crate::base::config::options::auth::{ConnectionType, Permissions, SubjectPermission};
+pub use crate::base::logging::Level;
+pub use crate::core::auth::custom::{Grant, LoginRequest};
+pub use crate::core::auth::verify_signature;
+
+use super::Server;
+use super::reload::reload_from;
+use super::startup::{announce, introduce, log_options};
+use crate::base::config::environment::ProcessEnvironment;
+use crate::base::config::report::Report;
+use crate::base::config::validate::validate;
+use crate::base::jwt::VerifiedClaims;
+use crate::base::logging::{LogSink, Logger};
+use crate::connections::server::Listener;
+use crate::connections::worker::Message;
+use crate::core::auth::Authenticator;
+use crate::core::auth::custom::CustomAuthenticator;
+use crate::services::monitor::healthz::{HealthzOptions, healthz};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+/// How often [`EmbeddedServer::wait_until_ready`] checks.
+const READY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Why a configuration, a start or a reload failed, in the words of the command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Error(String);
+
+impl Error {
+    fn of(cause: impl fmt::Display) -> Error {
+        Error(cause.to_string())
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// A configuration. Defaults are applied, and the whole is validated, by a start or a reload.
+#[derive(Default)]
+pub struct Config {
+    /// The options, which the program may change.
+    pub options: Options,
+    /// The warnings of the text, for the log.
+    report: Report,
+}
+
+impl From<Options> for Config {
+    fn from(options: Options) -> Config {
+        Config { options, report: Report::default() }
+    }
+}
+
+impl Config {
+    /// Reads a text in the syntax of a configuration file.
+    ///
+    /// # Errors
+    /// The text has errors.
+    pub fn from_text(text: &str) -> Result<Config, Error> {
+        let mut options = Options { logtime: true, ..Options::default() };
+        let report = options.load_text_with(&ProcessEnvironment, &VerifiedClaims, text);
+        Ok(Config { options, report: report.map_err(Error::of)? })
+    }
+
+    /// Reads a configuration file.
+    ///
+    /// # Errors
+    /// The file cannot be read or has errors.
+    pub fn from_file(path: &str) -> Result<Config, Error> {
+        let mut options = Options { logtime: true, ..Options::default() };
+        let report = options.load_file(&ProcessEnvironment, &VerifiedClaims, path);
+        Ok(Config { options, report: report.map_err(Error::of)? })
+    }
+
+    fn validated(self, log: &Logger) -> Result<Options, String> {
+        let Config { mut options, report } = self;
+        report.to_string().lines().for_each(|line| log.warnf(format_args!("{line}")));
+        if !options.pid_file.is_empty() || !options.ports_file_dir.is_empty() {
+            return Err("an embedded server has no pid_file and no ports_file_dir".to_owned());
+        }
+        options.apply_defaults();
+        validate(&mut options, &VerifiedClaims)?;
+        Ok(options)
+    }
+}
+
+/// What a server is started with. All but the configuration lasts through reloads.
+#[must_use]
+pub struct Builder {
+    config: Config,
+    log: Option<LogSink>,
+    authenticator: Option<CustomAuthenticator>,
+}
+
+impl Builder {
+    /// A server with this [`Config`] or these [`Options`].
+    pub fn new(config: impl Into<Config>) -> Builder {
+        Builder { config: config.into(), log: None, authenticator: None }
+    }
+
+    /// Leaves the client port closed. Other listeners are opened only if they are configured.
+    pub fn without_client_port(mut self) -> Builder {
+        self.config.options.no_client_port = true;
+        self
+    }
+
+    /// Passes the log to `sink` in place of the configured destination. The server's threads call it,
+    /// so it must not block, panic or call the server.
+    pub fn log(self, sink: impl Fn(Level, &str) + Send + Sync + 'static) -> Builder {
+        Builder { log: Some(Box::new(sink)), ..self }
+    }
+
+    /// Lets `decide` admit clients in place of the configured users, tokens and callouts; `None` refuses
+    /// one. It is asked again at each reload. It runs on a reactor, so it must not block.
+    pub fn authenticator(
+        self,
+        decide: impl Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync + 'static,
+    ) -> Builder {
+        Builder { authenticator: Some(Arc::new(decide)), ..self }
+    }
+
+    /// Starts the server, and returns when it accepts clients.
+    ///
+    /// # Errors
+    /// The configuration is invalid, or a port or the store cannot be opened. Nothing keeps running then.
+    pub fn start(self) -> Result<EmbeddedServer, Error> {
+        let log = Arc::new(self.log.map_or_else(Logger::new, Logger::to_sink));
+        log.configure(&log_options(&self.config.options)).map_err(Error::of)?;
+        let options = Arc::new(self.config.validated(&log).map_err(Error)?);
+        // From here on, an early return stops what has started.
+        let embedded =
+            EmbeddedServer(Server::new(options.clone(), log.clone()).map_err(Error::of)?);
+        let server = &embedded.0;
+        if self.authenticator.is_some() {
+            if server.authenticator().operators().is_some() {
+                return Err(Error::of("a custom authenticator cannot be used in operator mode"));
+            }
+            let account = |name: Option<&str>| server.account_or_global(name);
+            let configured = Authenticator::new(&options, account, server.internal_user());
+            server.replace_options(
+                options.clone(),
+                Arc::new(configured.with_custom(self.authenticator)),
+            );
+        }
+        introduce(server, &options, &log);
+        server.start_profiling().map_err(Error)?;
+        announce(server, &options, &log);
+        server.start().map_err(Error::of)?;
+        Ok(embedded)
+    }
+}
+
+/// A running server. Dropping it shuts it down.
+#[must_use]
+pub struct EmbeddedServer(Arc<Server>);
+
+impl EmbeddedServer {
+    /// Where the client port listens, if it is open.
+    pub fn client_address(&self) -> Option<SocketAddr> {
+        self.0.address()
+    }
+
+    /// The URL for a client on this machine, if the client port is open.
+    pub fn client_url(&self) -> Option<String> {
+        let mut address = self.client_address()?;
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        let scheme = if self.0.info().tls_required { "tls" } else { "nats" };
+        Some(format!("{scheme}://{address}"))
+    }
+
+    /// Opens a connection of the type `IN_PROCESS`, which speaks the client protocol from INFO on.
+    ///
+    /// # Errors
+    /// The server has stopped, or the system has no descriptors left.
+    pub fn connect(&self) -> io::Result<UnixStream> {
+        if !self.0.is_ready() {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        let (own, other) = eventloop::local_pair()?;
+        let reactors = &self.0.reactors;
+        let reactor = reactors.get(reactors.choose()).ok_or(io::ErrorKind::ConnectionRefused)?;
+        reactor.send(Message::Adopt(Listener::InProcess, own, eventloop::LOCAL_PEER));
+        Ok(other)
+    }
+
+    /// Waits until `/healthz` would succeed: JetStream has recovered and, in a cluster, is current.
+    ///
+    /// # Errors
+    /// What is still wrong after `timeout`.
+    pub fn wait_until_ready(&self, timeout: Duration) -> Result<(), Error> {
+        let began = Instant::now();
+        loop {
+            let (_, health) = healthz(&self.0, &HealthzOptions::default());
+            if health.status == "ok" {
+                return Ok(());
+            }
+            if began.elapsed() >= timeout || self.0.lifetime.sleep_unless_stopped(READY_INTERVAL) {
+                return Err(Error(health.error));
+            }
+        }
+    }
+
+    /// Applies another configuration, by the rules of SIGHUP.
+    ///
+    /// # Errors
+    /// It is invalid, or changes what cannot be reloaded. Nothing is changed then.
+    pub fn reload(&self, config: impl Into<Config>) -> Result<(), Error> {
+        let mut config = config.into();
+        config.options.no_client_port = self.0.options().no_client_port;
+        reload_from(&self.0, || config.validated(&self.0.log)).map_err(Error)
+    }
+
+    /// Closes clients gradually, as lame duck mode does, then shuts down.
+    pub fn lame_duck_shutdown(self) {
+        self.0.lame_duck_shutdown();
+    }
+
+    /// Stops the server. When this returns, its ports and its store directory are free.
+    pub fn shutdown(self) {
+        drop(self);
+    }
+}
+
+impl Drop for EmbeddedServer {
+    fn drop(&mut self) {
+        self.0.shutdown();
+        self.0.accounts().iter().for_each(|account| account.dissolve());
+    }
+}
