@@ -134,9 +134,12 @@ impl Origin {
             Listener::Route => Origin::Route(None),
             Listener::Leaf => Origin::Leaf(None),
             Listener::Gateway => Origin::Gateway(None),
-            Listener::Client | Listener::WebSocket | Listener::Mqtt | Listener::Http => {
-                Origin::Client(listener)
-            }
+            Listener::Client
+            | Listener::WebSocket
+            | Listener::Mqtt
+            | Listener::Http
+            | Listener::Unix
+            | Listener::InProcess => Origin::Client(listener),
         }
     }
 }
@@ -163,6 +166,7 @@ fn accept_client(
     let shared = Arc::new(match listener {
         _ if hub.is_some() => shared.connected_by(ConnectionType::Mqtt),
         Listener::Http => shared.connected_by(ConnectionType::Http),
+        Listener::InProcess => shared.connected_by(ConnectionType::InProcess),
         _ => shared,
     });
     let room = server.client_opened(&shared);
@@ -492,12 +496,17 @@ impl Service for Worker {
     fn hung_up(&mut self, conn: &mut Connection, io: &mut Io<'_>, left: &[u8], gone: bool) {
         match conn {
             Connection::Client(c) => c.hung_up(io, left, gone),
-            Connection::Mqtt(connection) => connection.hung_up(io, left, gone),
+            Connection::Mqtt(connection) => connection.hung_up(io, left),
             Connection::Http(connection) => connection.client().hung_up(io, left, gone),
             // Only logins pause a connection, and this one has not come to its login.
             Connection::Opening(_) => {}
             Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
         }
+    }
+
+    fn reads_after_reset(&self, conn: &Connection) -> bool {
+        // Its last packet decides whether the will is published.
+        matches!(conn, Connection::Mqtt(_))
     }
 
     fn write_deadline(
