@@ -11,7 +11,7 @@ use jetstream::disk::{SharedDisk, SimDisk};
 use jetstream::shard::accounts::usage;
 use jetstream::shard::{
     AccountSpec, ClientId, Commit, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Secrets,
-    Settings, Shard, Target, Tiers, Totals,
+    Settings, Shard, Target, Tiers, Totals, Watcher,
 };
 use jetstream::store::RandomSource;
 use jetstream::stream::context::BatchLimits;
@@ -60,7 +60,7 @@ impl Host for World {
         self.subscriptions.retain(|(_, t)| *t != target);
     }
 
-    fn watch(&mut self, _: &str, delivery: Option<Delivery<'_>>, _: u64) -> bool {
+    fn watch(&mut self, _: &str, delivery: Option<Delivery<'_>>, _: Watcher) -> bool {
         delivery.is_some_and(|delivery| delivery.subject == INBOX)
     }
 

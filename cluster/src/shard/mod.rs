@@ -58,7 +58,10 @@ use control::Control;
 use exchange::Shards;
 use groups::Groups;
 use groups::job::Kind;
-use jetstream::shard::{ClientId, Closing, Host, Incoming, Requester, Shard, ShardId, Target};
+use jetstream::shard::{
+    AssetId, ClientId, Closing, ConsumerId, GroupId, Host, Incoming, Requester, Shard, ShardId,
+    Target,
+};
 use jetstream::util::clock::ClockStep;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
@@ -97,19 +100,19 @@ struct ClusterState {
     /// The same for what this server's clients ask to see.
     large_replies: LargeRequests,
     /// The local replicas of streams, by group id.
-    stream_replicas: BTreeMap<u64, StreamReplica>,
+    stream_replicas: BTreeMap<GroupId, StreamReplica>,
     /// The same for consumers.
-    consumers: BTreeMap<u64, ConsumerReplica>,
+    consumers: BTreeMap<GroupId, ConsumerReplica>,
     /// Group ids, by the engine's id of the stream or consumer.
-    groups_of: BTreeMap<u64, u64>,
+    groups_of: BTreeMap<AssetId, GroupId>,
     replication: Replication,
     /// Only the meta shard has it.
     disk_reserve: Option<DiskReserve>,
     full_servers: FullServers,
     /// The group from which on entries are applied next, so that groups take turns.
-    next_to_apply: u64,
+    next_to_apply: GroupId,
     /// Inactive consumers, and when to request their deletion again.
-    unused: BTreeMap<u64, Time>,
+    unused: BTreeMap<ConsumerId, Time>,
 }
 
 /// The context of one call from the driver.
@@ -187,7 +190,7 @@ impl ServerShard {
             replication: Replication::default(),
             disk_reserve: None,
             full_servers: FullServers::default(),
-            next_to_apply: 0,
+            next_to_apply: GroupId::default(),
             unused: BTreeMap::new(),
         };
         self.cluster = Some(Box::new(cluster));
@@ -443,7 +446,7 @@ impl ClusterState {
             ]);
         }
         // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
-        let (system, client) = (&self.settings.system_account, ClientId(cx.engine.next_id()));
+        let (system, client) = (&self.settings.system_account, cx.engine.next_id(ClientId));
         for subject in &subjects {
             cx.out.subscribe(system, client, subject, None, Target::Cluster);
         }
@@ -471,7 +474,7 @@ impl ClusterState {
             self.resume_cut(cx);
             let next = self.next_ready(cx.engine).filter(|_| left > 0);
             let Some(id) = next else { break };
-            self.next_to_apply = id + 1;
+            self.next_to_apply = id.next();
             let mut is_whole = true;
             while left > 0
                 && self.can_apply(id, cx.engine)
@@ -516,14 +519,18 @@ impl ClusterState {
         }
     }
 
-    fn next_ready(&self, engine: &Shard) -> Option<u64> {
+    fn next_ready(&self, engine: &Shard) -> Option<GroupId> {
         self.groups.ready(self.next_to_apply).find(|id| self.can_apply(*id, engine))
     }
 
     /// Checks that replicas, their groups and the engine's streams agree with each other.
     fn check_invariants(&self, engine: &Shard) {
-        let streams = self.stream_replicas.iter().map(|(group, replica)| (group, replica.stream));
-        let consumers = self.consumers.iter().map(|(group, replica)| (group, replica.consumer));
+        let streams = self
+            .stream_replicas
+            .iter()
+            .map(|(group, replica)| (group, AssetId::Stream(replica.stream)));
+        let consumers =
+            self.consumers.iter().map(|(group, replica)| (group, replica.consumer.into()));
         for (group, asset) in streams.chain(consumers) {
             assert_eq!(self.groups_of.get(&asset), Some(group), "the group of a replica");
         }

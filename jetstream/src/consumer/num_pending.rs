@@ -39,8 +39,8 @@ impl Count {
     }
 
     /// Counts for several consumers, reusing the result for consecutive identical counts.
-    pub fn all(wanted: Vec<(u64, Count)>, store: &mut dyn Store) -> Vec<(u64, Counted)> {
-        let mut all: Vec<(u64, Counted)> = Vec::with_capacity(wanted.len());
+    pub fn all<Id>(wanted: Vec<(Id, Count)>, store: &mut dyn Store) -> Vec<(Id, Counted)> {
+        let mut all: Vec<(Id, Counted)> = Vec::with_capacity(wanted.len());
         for (consumer, count) in wanted {
             let same = all.last().filter(|(_, last)| last.count == count);
             let counted = same.map(|(_, last)| last.clone()).unwrap_or_else(|| count.of(store));

@@ -4,7 +4,9 @@ use super::assets::retention::Release;
 use super::scheduler::job::{Job, JobClass};
 use super::scheduler::run_queue::Runnable;
 use super::timers::Asset;
-use super::{ClientId, ConsumerEntry, Handover, Host, Level, Outgoing, Shard, Target};
+use super::{
+    ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, Shard, StreamId, Target,
+};
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::store::Store;
 use crate::store::error::StoreError;
@@ -29,7 +31,7 @@ const MAX_SENT_PER_TURN: usize = 16_384;
 pub(super) struct ConsumerEvent {
     what: EventKind,
     /// The consumers not yet notified.
-    consumers: Vec<u64>,
+    consumers: Vec<ConsumerId>,
 }
 
 enum EventKind {
@@ -79,7 +81,7 @@ fn send(out: &mut dyn Host, account: &str, from: ClientId, message: &Outbound) {
 
 impl Shard {
     /// Carries out a stream's pending effects.
-    pub(super) fn pump_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn pump_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let (mut cost, mut sent) = (0, 0);
         while !entry.unaware.is_empty() && cost < MAX_NOTIFIED_PER_TURN {
@@ -89,7 +91,7 @@ impl Shard {
         let visible = entry.stream.committed_sequence();
         let mut follow = FollowUp::default();
         // Consumers that may have effects of their own now.
-        let mut touched: Vec<u64> = Vec::new();
+        let mut touched: Vec<ConsumerId> = Vec::new();
         entry.is_cut_short = false;
         loop {
             if cost >= MAX_NOTIFIED_PER_TURN || sent >= MAX_SENT_PER_TURN {
@@ -123,7 +125,7 @@ impl Shard {
             match effect {
                 StreamEffect::Send(message) => {
                     sent += 1;
-                    send(out, account, ClientId(id), &message);
+                    send(out, account, id.client(), &message);
                 }
                 StreamEffect::Stored { sequence, subject } => {
                     entry.filters.matching(&subject, |consumer| {
@@ -194,13 +196,13 @@ impl Shard {
                 }
                 StreamEffect::Subscribe { id: source, subject } => {
                     let subject = String::from_utf8_lossy(&subject).into_owned();
-                    let target = Target::Source(id, source.get());
-                    entry.sources.insert(source.get(), source);
-                    out.subscribe(account, ClientId(id), &subject, None, target);
+                    let target = Target::Source(id, source);
+                    entry.sources.insert(source);
+                    out.subscribe(account, id.client(), &subject, None, target);
                 }
                 StreamEffect::Unsubscribe { id: source } => {
-                    entry.sources.remove(&source.get());
-                    out.unsubscribe_all(Target::Source(id, source.get()));
+                    entry.sources.remove(&source);
+                    out.unsubscribe_all(Target::Source(id, source));
                 }
                 StreamEffect::MirrorCaughtUp => follow.caught_up = true,
                 StreamEffect::StoreFailed(error) => follow.failed = Some(error),
@@ -208,7 +210,7 @@ impl Shard {
             }
         }
         if entry.stream.proposed_bytes().is_some() {
-            self.for_cluster.proposers.insert(id);
+            self.for_cluster.proposers.insert(id.into());
         }
         let deadline = if entry.awaits_maintenance {
             entry.stream.own_deadline()
@@ -292,7 +294,7 @@ impl Shard {
     /// Runs `f` on a consumer with its turn, then carries out the consumer's effects.
     pub(super) fn with_consumer<R>(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         now: Timestamp,
         out: &mut dyn Host,
         f: impl FnOnce(&mut ConsumerEntry, &mut Turn<'_>) -> R,
@@ -311,7 +313,7 @@ impl Shard {
     }
 
     /// Carries out a consumer's pending effects.
-    pub(super) fn pump_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn pump_consumer(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
         let mut acked: Vec<(StreamSequence, StreamSequence)> = Vec::new();
         let mut acked_in_bulk = Vec::new();
         let mut review = None;
@@ -320,7 +322,7 @@ impl Shard {
         let Some(stream) = self.streams.of_consumer_mut(id) else { return };
         let Some(entry) = stream.consumers.get_mut(&id) else { return };
         let (stream_id, account) = (entry.stream, &stream.account);
-        let from = ClientId(stream_id);
+        let from = stream_id.client();
         while let Some(effect) = entry.next_effect() {
             match effect {
                 ConsumerEffect::Deliver(delivery) => {
@@ -394,7 +396,7 @@ impl Shard {
         if let Some(unsent) = &mut entry.unsent {
             unsent.send_responses(out);
             if unsent.has_proposals() {
-                self.for_cluster.proposers.insert(id);
+                self.for_cluster.proposers.insert(id.into());
             }
         }
         let needs_task = entry.consumer.needs_task();
@@ -447,7 +449,7 @@ impl Shard {
     }
 
     /// Lets a consumer deliver within its budget, or parks it at its stream.
-    fn run_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn run_consumer(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
         let Some(stream) = self.streams.of_consumer_mut(id) else { return };
         let Some(entry) = stream.consumers.get_mut(&id) else { return };
         if entry.unannounced || entry.handover == Handover::Created || entry.awaits_quorum() {
@@ -511,7 +513,7 @@ impl Shard {
     }
 
     /// Runs a consumer's due timers.
-    pub(super) fn tick_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn tick_consumer(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
         self.with_consumer(id, now, out, |entry, turn| entry.consumer.tick(turn));
         self.write_consumer(id, now);
     }

@@ -1,7 +1,7 @@
 //! The entries of a shard: each stream with its store and its consumers. No entry reaches another.
 
 use super::scheduler::store_queue::Phase;
-use super::{ById, ConsumerEntry, StreamEntry};
+use super::{ById, ConsumerEntry, ConsumerId, StreamEntry, StreamId};
 use crate::config::StorageType;
 use crate::stream::LARGE;
 
@@ -9,9 +9,9 @@ use crate::stream::LARGE;
 #[derive(Default)]
 pub(super) struct StreamEntries {
     /// Boxed, because a map moves all its values when it grows.
-    entries: ById<Box<StreamEntry>>,
+    entries: ById<StreamId, Box<StreamEntry>>,
     /// The stream of each consumer. Acknowledgements and pull requests name only their consumer.
-    streams_of: ById<u64>,
+    streams_of: ById<ConsumerId, StreamId>,
 }
 
 /// The bytes from which a stream is large, however few messages it has.
@@ -57,11 +57,11 @@ impl StreamEntry {
 }
 
 impl StreamEntries {
-    pub fn get(&self, stream: &u64) -> Option<&StreamEntry> {
+    pub fn get(&self, stream: &StreamId) -> Option<&StreamEntry> {
         self.entries.get(stream).map(Box::as_ref)
     }
 
-    pub fn get_mut(&mut self, stream: &u64) -> Option<&mut StreamEntry> {
+    pub fn get_mut(&mut self, stream: &StreamId) -> Option<&mut StreamEntry> {
         self.entries.get_mut(stream).map(Box::as_mut)
     }
 
@@ -70,7 +70,7 @@ impl StreamEntries {
     }
 
     /// In random order.
-    pub fn iter(&self) -> impl Iterator<Item = (&u64, &StreamEntry)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&StreamId, &StreamEntry)> {
         self.entries.iter().map(|(id, entry)| (id, &**entry))
     }
 
@@ -84,12 +84,12 @@ impl StreamEntries {
     }
 
     /// Adds an entry that has no consumers yet.
-    pub fn insert(&mut self, stream: u64, entry: StreamEntry) {
+    pub fn insert(&mut self, stream: StreamId, entry: StreamEntry) {
         self.entries.insert(stream, Box::new(entry));
     }
 
     /// Takes an entry out, with its consumers.
-    pub fn remove(&mut self, stream: &u64) -> Option<StreamEntry> {
+    pub fn remove(&mut self, stream: &StreamId) -> Option<StreamEntry> {
         let entry = self.entries.remove(stream)?;
         for consumer in entry.consumers.keys() {
             self.streams_of.remove(consumer);
@@ -103,20 +103,20 @@ impl StreamEntries {
     }
 
     /// The entry that holds a consumer.
-    pub fn of_consumer_mut(&mut self, id: u64) -> Option<&mut StreamEntry> {
+    pub fn of_consumer_mut(&mut self, id: ConsumerId) -> Option<&mut StreamEntry> {
         self.entries.get_mut(self.streams_of.get(&id)?).map(Box::as_mut)
     }
 
-    pub fn consumer(&self, id: u64) -> Option<&ConsumerEntry> {
+    pub fn consumer(&self, id: ConsumerId) -> Option<&ConsumerEntry> {
         self.entries.get(self.streams_of.get(&id)?)?.consumers.get(&id).map(Box::as_ref)
     }
 
-    pub fn consumer_mut(&mut self, id: u64) -> Option<&mut ConsumerEntry> {
+    pub fn consumer_mut(&mut self, id: ConsumerId) -> Option<&mut ConsumerEntry> {
         self.of_consumer_mut(id)?.consumers.get_mut(&id).map(Box::as_mut)
     }
 
     /// Adds a consumer to the entry of its stream. Returns `None` if there is no such entry.
-    pub fn insert_consumer(&mut self, id: u64, entry: ConsumerEntry) -> Option<()> {
+    pub fn insert_consumer(&mut self, id: ConsumerId, entry: ConsumerEntry) -> Option<()> {
         let stream_entry = self.entries.get_mut(&entry.stream)?;
         self.streams_of.insert(id, entry.stream);
         stream_entry.consumer_ids.insert(entry.consumer.name().to_owned(), id);
@@ -127,7 +127,7 @@ impl StreamEntries {
     }
 
     /// Takes a consumer out of its entry.
-    pub fn remove_consumer(&mut self, id: u64) -> Option<Box<ConsumerEntry>> {
+    pub fn remove_consumer(&mut self, id: ConsumerId) -> Option<Box<ConsumerEntry>> {
         let stream_entry = self.entries.get_mut(&self.streams_of.remove(&id)?)?;
         let entry = stream_entry.consumers.remove(&id)?;
         stream_entry.consumer_ids.remove(entry.consumer.name());

@@ -53,11 +53,6 @@ impl ShardId {
         self.first..self.count
     }
 
-    /// Makes the id of one of this shard's streams unique in the server.
-    pub(super) fn stream_key(self, id: u64) -> u64 {
-        id * self.count as u64 + self.index as u64
-    }
-
     fn others(self) -> impl Iterator<Item = usize> {
         (0..self.count).filter(move |index| *index != self.index)
     }
@@ -107,11 +102,14 @@ type Query = Arc<dyn Fn(&mut Shard, Timestamp, &mut dyn Host) + Send + Sync>;
 /// A message from one shard to another. The driver gives it to [`Shard::shard_message`] of the receiver.
 pub struct ShardMessage(Content);
 
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct GatheringId(u64);
+
 enum Content {
     /// Shard `from` asks for a part of its gathering `number`.
-    Query { from: usize, number: u64, query: Query },
+    Query { from: usize, number: GatheringId, query: Query },
     /// The receiver has added its part.
-    Part { number: u64 },
+    Part { number: GatheringId },
     /// Work that the receiver continues.
     Call(Continuation),
     /// The sender cannot store anything any more, and JetStream ends on all shards.
@@ -126,7 +124,7 @@ impl fmt::Debug for ShardMessage {
 
 /// A query to all shards, and what the asking shard does with their replies.
 struct Gathering {
-    number: u64,
+    number: GatheringId,
     query: Query,
     /// The shards that have added their part.
     parts: usize,
@@ -143,7 +141,7 @@ pub(super) struct Exchange {
     /// Gatherings in the order in which they began and will complete. The first `active` were sent out.
     gatherings: VecDeque<Gathering>,
     active: usize,
-    last_number: u64,
+    last_number: GatheringId,
     waiting_bytes: usize,
 }
 
@@ -230,7 +228,7 @@ impl Shard {
         let parts = Arc::new(Mutex::new(Vec::new()));
         let gathered = parts.clone();
         let exchange = &mut self.exchange;
-        exchange.last_number += 1;
+        exchange.last_number.0 += 1;
         exchange.add_waiting(bytes);
         exchange.gatherings.push_back(Gathering {
             number: exchange.last_number,

@@ -1,6 +1,8 @@
 //! What the engine needs from its driver: messages, subscriptions, logging.
 
+use super::{ConsumerId, GroupId, RestoreId, SnapshotId, StreamId, Watcher};
 use crate::config::StreamConfig;
+use crate::stream::SubscriptionId;
 use bytes::Bytes;
 
 /// The internal client that sends a message in an account: a stream, or the API.
@@ -19,29 +21,29 @@ pub enum Target {
     /// Requests to the API. Every shard subscribes to them, and the driver hands each request to one shard.
     Api,
     /// Messages for a stream.
-    Publish(u64),
+    Publish(StreamId),
     /// Requests for messages of a stream.
-    DirectGet(u64),
+    DirectGet(StreamId),
     /// The same, with the subject of the message at the end of the request's.
-    DirectGetLast(u64),
+    DirectGetLast(StreamId),
     /// Messages and answers for a stream's source: the stream's id and the source's number.
-    Source(u64, u64),
+    Source(StreamId, SubscriptionId),
     /// Acknowledgements for a consumer.
-    Ack(u64),
+    Ack(ConsumerId),
     /// Acknowledgements for any consumer of a stream, which their subjects name.
-    StreamAck(u64),
+    StreamAck(StreamId),
     /// Replies to a consumer's flow control.
-    FlowControl(u64),
+    FlowControl(ConsumerId),
     /// Pull requests.
-    Next(u64),
+    Next(ConsumerId),
     /// Replies of the stream that stores a consumer's dead letters.
-    DeadLetter(u64),
+    DeadLetter(ConsumerId),
     /// Acknowledgements for the chunks of a snapshot.
-    SnapshotAck(u64),
+    SnapshotAck(SnapshotId),
     /// Chunks of an archive to be restored.
-    Restore(u64),
+    Restore(RestoreId),
     /// Messages of a RAFT group.
-    Group(u64),
+    Group(GroupId),
     /// JetStream messages between the servers of a cluster.
     Cluster,
     /// Requests to the API that one shard of a clustered server passes to another.
@@ -150,7 +152,7 @@ pub trait Host {
     /// Watches the interest in the deliver subject of a consumer or a snapshot, replacing any earlier watch for `id`;
     /// `None` ends the watch. Returns whether there is interest now. Changes go to
     /// [`Shard::interest_changed`](super::Shard::interest_changed).
-    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool;
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: Watcher) -> bool;
 
     /// Requests the claims of an account that is not loaded. Returns whether they may arrive.
     fn load_account(&mut self, _account: &str) -> bool {

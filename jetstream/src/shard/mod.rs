@@ -30,6 +30,7 @@ mod effects;
 mod entry;
 mod exchange;
 mod host;
+mod ids;
 mod invariants;
 mod monitor;
 mod recovery;
@@ -52,6 +53,9 @@ pub use assets::delete::Closing;
 pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
 pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
+pub use ids::{
+    AssetId, ConsumerId, GroupId, JobId, RestoreId, SnapshotId, StreamId, StreamKey, Watcher,
+};
 pub use monitor::{
     AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StoredStreams,
     StreamDetail, Totals, Unhealthy,
@@ -86,6 +90,7 @@ use commit::pending_replies::{PendingReplies, PendingReply};
 use effects::ConsumerEvent;
 use entry::StreamEntries;
 use exchange::Exchange;
+use ids::{GlobalStreamId, IdSource};
 use recovery::files::{Files, Opened};
 use replica::consumer::Unsent;
 pub use replica::consumer::{DecodedState, TaskEvent};
@@ -103,7 +108,7 @@ use timers::Schedule;
 pub type Secrets = Arc<dyn Fn() -> Box<dyn RandomSource + Send> + Send + Sync>;
 
 /// A map by id. Its order is random, and must not affect any output.
-type ById<T> = HashMap<u64, T, RandomState>;
+type ById<Id, T> = HashMap<Id, T, RandomState>;
 
 /// A stream with its store and its consumers, and the engine's state for them.
 pub(crate) struct StreamEntry {
@@ -111,22 +116,22 @@ pub(crate) struct StreamEntry {
     name: String,
     stream: Stream,
     /// Its consumers by id. Boxed: a consumer is large, and a growing map has room for twice as many as there are.
-    consumers: ById<Box<ConsumerEntry>>,
+    consumers: ById<ConsumerId, Box<ConsumerEntry>>,
     /// Their ids by name.
-    consumer_ids: BTreeMap<String, u64>,
+    consumer_ids: BTreeMap<String, ConsumerId>,
     /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack subjects.
     takes_acks: bool,
     /// The directory of its consumers' files, once the first consumer is created.
     consumer_directory: Option<Arc<ConsumerDirectory>>,
     /// Its consumers that serve mirrors and sources.
-    direct_consumers: BTreeSet<u64>,
+    direct_consumers: BTreeSet<ConsumerId>,
     /// Its consumers by filter, to find those that get a message.
-    filters: FilterIndex<u64>,
+    filters: FilterIndex<ConsumerId>,
     /// The consumer that last still needed a message which another one had acknowledged. It is checked first next time,
     /// because consumers mostly follow each other.
-    last_needed_by: u64,
+    last_needed_by: ConsumerId,
     /// Consumers that may hold deliveries their filters do not match any more.
-    refiltered: BTreeSet<u64>,
+    refiltered: BTreeSet<ConsumerId>,
     /// The subjects it is subscribed to.
     subjects: Arc<[String]>,
     sync: SyncState,
@@ -144,8 +149,8 @@ pub(crate) struct StreamEntry {
     held: usize,
     /// Consumers and other work that wait for the stream: the next message is not durable yet, or a task has the store.
     parked: Vec<Runnable>,
-    /// Its subscriptions for mirror and sources, by number.
-    sources: BTreeMap<u64, SubscriptionId>,
+    /// Its subscriptions for mirror and sources.
+    sources: BTreeSet<SubscriptionId>,
     /// Its subscriptions for direct gets, with their targets.
     direct: Vec<(String, Target)>,
     /// Input that arrived while its store was lent; kept until the stream has caught up.
@@ -157,11 +162,11 @@ pub(crate) struct StreamEntry {
     /// The notification that the remaining consumers must get first.
     event: Option<Box<ConsumerEvent>>,
     /// Consumers that have not been told of a new retention policy yet.
-    unaware: Vec<u64>,
+    unaware: Vec<ConsumerId>,
     /// Consumers whose pending messages must be counted or indexed, which takes long.
-    uncounted: BTreeSet<u64>,
+    uncounted: BTreeSet<ConsumerId>,
     /// New replicated consumers that lead once a task has found their start.
-    unstarted: VecDeque<u64>,
+    unstarted: VecDeque<ConsumerId>,
     /// What its info shows of the cluster, if there is one.
     cluster: Option<Box<StreamView>>,
     /// Consumers that have left it because it is being unloaded.
@@ -200,7 +205,7 @@ impl StreamEntry {
 
 /// A consumer and the engine's state for it.
 pub(crate) struct ConsumerEntry {
-    stream: u64,
+    stream: StreamId,
     consumer: Consumer,
     /// It waits for its turn to deliver, or for a sync of its stream.
     queued: bool,
@@ -243,27 +248,27 @@ pub struct Shard {
     streams: StreamEntries,
     usage: Arc<ServerUsage>,
     random: Random,
-    last_id: u64,
+    ids: IdSource,
     schedule: Schedule,
     commits: GroupCommit,
     replies: PendingReplies,
-    snapshots: BTreeMap<u64, Snapshot>,
+    snapshots: BTreeMap<SnapshotId, Snapshot>,
     /// See [`Shard::set_old_peers`].
     has_old_peers: bool,
-    restores: BTreeMap<u64, Restoring>,
+    restores: BTreeMap<RestoreId, Restoring>,
     jobs: JobQueue,
     backlog: Backlog,
     /// Streams whose files a task creates, by account and name.
-    creations: BTreeMap<(String, String), Creation>,
+    creations: BTreeMap<StreamKey, Creation>,
     /// The current bursts of requests.
     requests: Requests,
     ready: RunQueue,
     /// How streams are opened at the start.
     parallel_for: ParallelFor,
     /// Assigned streams whose stores a task opens or closes, or (`Some`) has opened, by account and name.
-    opening: BTreeMap<(String, String), Option<Opened>>,
+    opening: BTreeMap<StreamKey, Option<Opened>>,
     /// Those of them that are new. Their directories must not be read: the first sync puts the metadata in place.
-    created_ahead: BTreeMap<(String, String), StreamMeta>,
+    created_ahead: BTreeMap<StreamKey, StreamMeta>,
     for_cluster: ClusterOutbox,
     /// Why the shard takes no more input.
     failed: Option<String>,
@@ -327,7 +332,7 @@ impl Shard {
             accounts_changed: false,
             streams: StreamEntries::default(),
             random: Random::new(seed),
-            last_id: 0,
+            ids: IdSource::default(),
             schedule: Schedule::default(),
             snapshots: BTreeMap::new(),
             has_old_peers: false,
@@ -484,13 +489,13 @@ impl Shard {
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.finish_effects(now, out);
         let accounts = self.accounts.values();
-        let streams: Vec<u64> = accounts.flat_map(|a| a.streams.values().copied()).collect();
+        let streams: Vec<StreamId> = accounts.flat_map(|a| a.streams.values().copied()).collect();
         self.stop_streams(&streams, now, out);
         self.leave(out);
     }
 
     /// Stops streams and their consumers. Their disk jobs run together, in parallel where possible.
-    fn stop_streams(&mut self, streams: &[u64], now: Timestamp, out: &mut dyn Host) {
+    fn stop_streams(&mut self, streams: &[StreamId], now: Timestamp, out: &mut dyn Host) {
         let mut jobs = Vec::new();
         for id in streams {
             self.stop_consumers(*id, &mut jobs, now, out);
@@ -520,13 +525,13 @@ impl Shard {
     /// Stops a stream's consumers, and adds their final writes to `jobs`.
     fn stop_consumers(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         jobs: &mut Vec<(String, Arc<DiskJob>)>,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
         let Some(entry) = self.streams.get(&stream) else { return };
-        let consumers: Vec<u64> = entry.consumer_ids.values().copied().collect();
+        let consumers: Vec<ConsumerId> = entry.consumer_ids.values().copied().collect();
         for consumer in consumers {
             self.with_consumer(consumer, now, out, |entry, _| entry.consumer.announce_shutdown());
             if let Some(entry) = self.streams.consumer_mut(consumer)
@@ -538,9 +543,8 @@ impl Shard {
     }
 
     /// A new id for anything that has its own messages, from the same sequence as stream and consumer ids.
-    pub fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    pub fn next_id<T>(&mut self, new: fn(u64) -> T) -> T {
+        self.ids.next(new)
     }
 
     /// Stops JetStream on all shards because nothing can be stored, so that clients get no responders.
@@ -558,7 +562,7 @@ impl Shard {
 
     /// Ends all subscriptions.
     fn leave(&self, out: &mut dyn Host) {
-        let streams: Vec<u64> =
+        let streams: Vec<StreamId> =
             self.accounts.values().flat_map(|account| account.streams.values().copied()).collect();
         for id in streams {
             self.leave_stream(id, out);
@@ -572,7 +576,7 @@ impl Shard {
         out.unsubscribe_all(Target::Api);
     }
 
-    fn leave_stream(&self, id: u64, out: &mut dyn Host) {
+    fn leave_stream(&self, id: StreamId, out: &mut dyn Host) {
         let Some(entry) = self.streams.get(&id) else { return };
         if self.settings.clustered.is_none() {
             out.limit_rate(&entry.account, &entry.name, None);
@@ -580,7 +584,7 @@ impl Shard {
         for consumer in entry.consumer_ids.values() {
             assets::consumers::unsubscribe(*consumer, &entry.account, out);
         }
-        for source in entry.sources.keys() {
+        for source in &entry.sources {
             out.unsubscribe_all(Target::Source(id, *source));
         }
         for target in of_stream(id) {
@@ -589,7 +593,7 @@ impl Shard {
     }
 
     /// Marks a stream for the next commit.
-    fn mark_dirty(&mut self, id: u64) {
+    fn mark_dirty(&mut self, id: StreamId) {
         if let Some(entry) = self.streams.get_mut(&id) {
             self.commits.mark_dirty(id, &mut entry.sync);
         }
@@ -600,17 +604,17 @@ impl Shard {
         self.stream_id(account, name).is_some()
             || self.is_offline(account, name)
             || self.is_being_placed(account, name)
-            || self.creations.contains_key(&(account.to_owned(), name.to_owned()))
+            || self.creations.contains_key(&StreamKey::new(account, name))
     }
 
     /// The consumer that a request asks to reset, if it is such a request.
-    fn consumer_to_reset(&self, account: &str, subject: &[u8]) -> Option<u64> {
+    fn consumer_to_reset(&self, account: &str, subject: &[u8]) -> Option<ConsumerId> {
         let (stream, consumer) = reset_consumer(subject)?;
         self.streams.get(&self.stream_id(account, stream)?)?.consumer_ids.get(consumer).copied()
     }
 
     /// The stream of that name.
-    fn stream_id(&self, account: &str, name: &str) -> Option<u64> {
+    fn stream_id(&self, account: &str, name: &str) -> Option<StreamId> {
         self.accounts.get(account)?.streams.get(name).copied()
     }
 }
@@ -622,7 +626,7 @@ fn elapsed(from: Timestamp, to: Timestamp) -> String {
 }
 
 /// The targets of a stream's own subscriptions, except those for its mirror and sources.
-fn of_stream(id: u64) -> [Target; 4] {
+fn of_stream(id: StreamId) -> [Target; 4] {
     [Target::Publish(id), Target::DirectGet(id), Target::DirectGetLast(id), Target::StreamAck(id)]
 }
 

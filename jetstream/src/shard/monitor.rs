@@ -4,7 +4,7 @@ use super::accounts::usage;
 use super::accounts::usage::UNTIERED;
 use super::api::info::InfoOptions;
 use super::recovery::paths;
-use super::{Host, Shard};
+use super::{ConsumerId, Host, Shard, StreamId};
 use crate::api::responses::ClusterInfo;
 use crate::config::{StorageType, StreamConfig};
 use crate::consumer::ConsumerInfo;
@@ -334,10 +334,10 @@ impl Shard {
     /// The streams of one part, each with its consumers in that part, and where the next part begins.
     fn page_of_details(
         &self,
-        streams: &BTreeMap<String, u64>,
+        streams: &BTreeMap<String, StreamId>,
         wanted: &DetailOptions,
         from: &DetailCursor,
-    ) -> (Vec<(u64, Vec<u64>)>, Option<DetailCursor>) {
+    ) -> (Vec<(StreamId, Vec<ConsumerId>)>, Option<DetailCursor>) {
         let (mut page, mut room) = (Vec::new(), MAX_SHOWN_PER_TURN);
         for (name, id) in
             streams.range::<str, _>((Bound::Included(&*from.stream), Bound::Unbounded))
@@ -354,7 +354,7 @@ impl Shard {
             let mut consumers = entry.into_iter().flat_map(|entry| {
                 entry.consumer_ids.range::<str, _>((Bound::Included(first), Bound::Unbounded))
             });
-            let shown: Vec<u64> = consumers.by_ref().take(room).map(|(_, id)| *id).collect();
+            let shown: Vec<ConsumerId> = consumers.by_ref().take(room).map(|(_, id)| *id).collect();
             room = room.saturating_sub(1 + shown.len());
             page.push((*id, shown));
             if let Some((next, _)) = consumers.next() {
@@ -366,8 +366,8 @@ impl Shard {
 
     fn stream_detail(
         &mut self,
-        id: u64,
-        consumers: &[u64],
+        id: StreamId,
+        consumers: &[ConsumerId],
         wanted: &DetailOptions,
         now: Timestamp,
         out: &mut dyn Host,

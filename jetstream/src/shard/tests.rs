@@ -21,6 +21,7 @@ mod store_leases;
 mod test_server;
 mod turn_budget;
 
+use super::Watcher;
 use super::*;
 use crate::api::responses::AccountLimits;
 use crate::config::StorageType;
@@ -48,7 +49,7 @@ struct World {
     listeners: Vec<String>,
     sent: Vec<(String, String, Vec<u8>, Vec<u8>)>,
     log: Vec<String>,
-    watched: BTreeMap<u64, (String, Option<String>)>,
+    watched: BTreeMap<Watcher, (String, Option<String>)>,
     is_turn_over: bool,
 }
 
@@ -92,7 +93,7 @@ impl Host for World {
         self.subscriptions.retain(|(_, _, t)| *t != target);
     }
 
-    fn watch(&mut self, _: &str, delivery: Option<Delivery<'_>>, consumer: u64) -> bool {
+    fn watch(&mut self, _: &str, delivery: Option<Delivery<'_>>, consumer: Watcher) -> bool {
         let Some(Delivery { subject, queue }) = delivery else {
             self.watched.remove(&consumer);
             return false;

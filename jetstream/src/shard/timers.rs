@@ -3,6 +3,7 @@
 //! A deadline that moves later keeps its old entry: the asset wakes too early, and arms again. A deadline that moves
 //! earlier gets a new entry.
 
+use super::{ConsumerId, RestoreId, SnapshotId, StreamId};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::{BTreeSet, HashMap};
@@ -10,10 +11,10 @@ use std::collections::{BTreeSet, HashMap};
 /// The owner of a deadline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum Asset {
-    Stream(u64),
-    Consumer(u64),
-    Snapshot(u64),
-    Restore(u64),
+    Stream(StreamId),
+    Consumer(ConsumerId),
+    Snapshot(SnapshotId),
+    Restore(RestoreId),
 }
 
 /// Invariant: an asset has one entry at most, the one that `armed` has.
@@ -78,18 +79,18 @@ mod tests {
     fn assets_come_when_due_and_once() {
         let at = Timestamp::from_nanos;
         let mut schedule = Schedule::default();
-        schedule.arm(Asset::Stream(1), Some(at(50)));
-        schedule.arm(Asset::Consumer(1), Some(at(40)));
-        schedule.arm(Asset::Stream(1), Some(at(30)));
-        schedule.arm(Asset::Stream(1), Some(at(60)));
-        schedule.arm(Asset::Stream(2), None);
+        schedule.arm(Asset::Stream(StreamId::new(1)), Some(at(50)));
+        schedule.arm(Asset::Consumer(ConsumerId::new(1)), Some(at(40)));
+        schedule.arm(Asset::Stream(StreamId::new(1)), Some(at(30)));
+        schedule.arm(Asset::Stream(StreamId::new(1)), Some(at(60)));
+        schedule.arm(Asset::Stream(StreamId::new(2)), None);
         assert_eq!(schedule.next(), Some(at(30)));
         assert_eq!(schedule.take_due(at(29)), None);
-        assert_eq!(schedule.take_due(at(50)), Some((at(30), Asset::Stream(1))));
-        assert_eq!(schedule.take_due(at(50)), Some((at(40), Asset::Consumer(1))));
+        assert_eq!(schedule.take_due(at(50)), Some((at(30), Asset::Stream(StreamId::new(1)))));
+        assert_eq!(schedule.take_due(at(50)), Some((at(40), Asset::Consumer(ConsumerId::new(1)))));
         assert_eq!(schedule.take_due(at(90)), None);
-        schedule.arm(Asset::Stream(3), Some(at(1)));
-        schedule.forget(Asset::Stream(3));
+        schedule.arm(Asset::Stream(StreamId::new(3)), Some(at(1)));
+        schedule.forget(Asset::Stream(StreamId::new(3)));
         assert_eq!(schedule.next(), None);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::assets::update::inbound;
 use super::scheduler::store_queue::Input;
-use super::{Host, Incoming, Shard, StreamEntry, Target};
+use super::{Host, Incoming, Shard, StreamEntry, StreamId, Target};
 use crate::stream::{Origin, Traced};
 use crate::util::time::Timestamp;
 
@@ -75,7 +75,7 @@ impl Shard {
     /// Handles a traced message whose turn it is.
     pub(super) fn publish_traced(
         &mut self,
-        id: u64,
+        id: StreamId,
         message: Incoming,
         trace: Box<Trace>,
         now: Timestamp,

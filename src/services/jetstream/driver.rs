@@ -15,7 +15,10 @@ use bytes::Bytes;
 use jetstream::api::subjects::is_direct;
 use jetstream::config::StreamConfig;
 use jetstream::rate_limit::RateLimit;
-use jetstream::shard::{ClientId, Delivery, Host, Level, Outgoing, Target};
+use jetstream::shard::{
+    ClientId, ConsumerId, Delivery, GroupId, Host, Level, Outgoing, RestoreId, SnapshotId,
+    StreamId, Target, Watcher,
+};
 use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -65,17 +68,17 @@ fn tag_of(target: Target) -> Option<u64> {
         Target::Cluster | Target::Forwarded | Target::Source(..) => return None,
         // All shards know it by the same tag.
         Target::Api => (14, 0),
-        Target::Publish(id) => (1, id),
-        Target::DirectGet(id) => (2, id),
-        Target::DirectGetLast(id) => (3, id),
-        Target::Ack(id) => (4, id),
-        Target::FlowControl(id) => (5, id),
-        Target::Next(id) => (6, id),
-        Target::StreamAck(id) => (7, id),
-        Target::SnapshotAck(id) => (8, id),
-        Target::Restore(id) => (9, id),
-        Target::Group(id) => (10, id),
-        Target::DeadLetter(id) => (15, id),
+        Target::Publish(id) => (1, id.get()),
+        Target::DirectGet(id) => (2, id.get()),
+        Target::DirectGetLast(id) => (3, id.get()),
+        Target::Ack(id) => (4, id.get()),
+        Target::FlowControl(id) => (5, id.get()),
+        Target::Next(id) => (6, id.get()),
+        Target::StreamAck(id) => (7, id.get()),
+        Target::SnapshotAck(id) => (8, id.get()),
+        Target::Restore(id) => (9, id.get()),
+        Target::Group(id) => (10, id.get()),
+        Target::DeadLetter(id) => (15, id.get()),
     };
     Some(id << KIND_BITS | kind)
 }
@@ -84,20 +87,36 @@ fn tag_of(target: Target) -> Option<u64> {
 fn target_of(tag: u64) -> Option<Target> {
     let id = tag >> KIND_BITS;
     Some(match tag & ((1 << KIND_BITS) - 1) {
-        1 => Target::Publish(id),
-        2 => Target::DirectGet(id),
-        3 => Target::DirectGetLast(id),
-        4 => Target::Ack(id),
-        5 => Target::FlowControl(id),
-        6 => Target::Next(id),
-        7 => Target::StreamAck(id),
-        8 => Target::SnapshotAck(id),
-        9 => Target::Restore(id),
-        10 => Target::Group(id),
+        1 => Target::Publish(StreamId::new(id)),
+        2 => Target::DirectGet(StreamId::new(id)),
+        3 => Target::DirectGetLast(StreamId::new(id)),
+        4 => Target::Ack(ConsumerId::new(id)),
+        5 => Target::FlowControl(ConsumerId::new(id)),
+        6 => Target::Next(ConsumerId::new(id)),
+        7 => Target::StreamAck(StreamId::new(id)),
+        8 => Target::SnapshotAck(SnapshotId::new(id)),
+        9 => Target::Restore(RestoreId::new(id)),
+        10 => Target::Group(GroupId::new(id)),
         14 => Target::Api,
-        15 => Target::DeadLetter(id),
+        15 => Target::DeadLetter(ConsumerId::new(id)),
         _ => return None,
     })
+}
+
+/// The tag of a watch.
+fn watch_tag(watcher: Watcher) -> u64 {
+    match watcher {
+        Watcher::Consumer(id) => id.get() << 1,
+        Watcher::Snapshot(id) => id.get() << 1 | 1,
+    }
+}
+
+/// The inverse of [`watch_tag`].
+pub(super) fn watcher_of(tag: u64) -> Watcher {
+    match tag & 1 {
+        0 => Watcher::Consumer(ConsumerId::new(tag >> 1)),
+        _ => Watcher::Snapshot(SnapshotId::new(tag >> 1)),
+    }
 }
 
 impl Subscriptions {
@@ -200,7 +219,7 @@ impl Subscriptions {
         }
         if let Target::Publish(stream) = target {
             // The stream is gone, and with it who it was.
-            self.clients.retain(|(_, id), _| *id != ClientId(stream));
+            self.clients.retain(|(_, id), _| *id != stream.client());
             self.last_sender = None;
         }
     }
@@ -358,7 +377,7 @@ impl Host for Driver<'_> {
             *held = rest;
             if let (Target::Group(id), Some(interest)) = (target, gone.first()) {
                 // The group is gone, or has left that account.
-                self.subscriptions.clients.remove(&(interest.account().name.clone(), ClientId(id)));
+                self.subscriptions.clients.remove(&(interest.account().name.clone(), id.client()));
                 self.subscriptions.last_sender = None;
             }
             if gone.len() > MAX_ENDED_PER_TURN {
@@ -373,20 +392,21 @@ impl Host for Driver<'_> {
         self.subscriptions.forget(target);
     }
 
-    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, consumer: u64) -> bool {
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, watcher: Watcher) -> bool {
+        let tag = watch_tag(watcher);
         let subscriptions = &mut *self.subscriptions;
-        if let Some((account, watch)) = subscriptions.watches.remove(&consumer) {
+        if let Some((account, watch)) = subscriptions.watches.remove(&tag) {
             subscriptions.inbox.unwatch(&account, &watch);
         }
         let Some(Delivery { subject, queue }) = delivery else { return false };
         let Some(account) = subscriptions.accounts.get(account) else { return false };
         let (subject, queue) = (subject.as_bytes(), queue.map(str::as_bytes));
         // A deliver subject is literal, which was checked.
-        let Ok(watch) = subscriptions.inbox.watch(account, subject, queue, consumer) else {
+        let Ok(watch) = subscriptions.inbox.watch(account, subject, queue, tag) else {
             return false;
         };
         let has_interest = watch.has_interest();
-        subscriptions.watches.insert(consumer, (account.clone(), watch));
+        subscriptions.watches.insert(tag, (account.clone(), watch));
         has_interest
     }
 
@@ -467,20 +487,28 @@ mod tests {
 
     #[test]
     fn targets_come_back_from_their_tags() {
-        let targets = [
-            Target::Publish,
-            Target::DirectGet,
-            Target::DirectGetLast,
-            Target::Ack,
-            Target::FlowControl,
-            Target::Next,
-            Target::StreamAck,
-            Target::SnapshotAck,
-            Target::Restore,
-            Target::Group,
-            Target::DeadLetter,
-        ];
-        for target in targets.into_iter().flat_map(|target| [target(1), target(1 << 40)]) {
+        let targets = |number| {
+            let (stream, consumer) = (StreamId::new(number), ConsumerId::new(number));
+            [
+                Target::Publish(stream),
+                Target::DirectGet(stream),
+                Target::DirectGetLast(stream),
+                Target::Ack(consumer),
+                Target::FlowControl(consumer),
+                Target::Next(consumer),
+                Target::StreamAck(stream),
+                Target::SnapshotAck(SnapshotId::new(number)),
+                Target::Restore(RestoreId::new(number)),
+                Target::Group(GroupId::new(number)),
+                Target::DeadLetter(consumer),
+            ]
+        };
+        for watcher in
+            [Watcher::Consumer(ConsumerId::new(3)), Watcher::Snapshot(SnapshotId::new(3))]
+        {
+            assert_eq!(watcher_of(watch_tag(watcher)), watcher);
+        }
+        for target in [1, 1 << 40].into_iter().flat_map(targets) {
             assert_eq!(tag_of(target).and_then(target_of), Some(target));
         }
         assert_eq!(tag_of(Target::Api).and_then(target_of), Some(Target::Api));

@@ -19,7 +19,7 @@
 //! moment: they would only move from the disk into memory.
 
 use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
-use super::driver::{Driver, Subscriptions};
+use super::driver::{Driver, Subscriptions, watcher_of};
 use super::requester::Sender;
 use super::routing::ApiRouter;
 use super::settings::{self, StartError, accounts, encryption_name};
@@ -27,8 +27,7 @@ use super::steps::{StepStart, StepTimer};
 use super::store_lock::StoreLock;
 use super::timed_disk::TimedDisk;
 use super::{Counts, Handle, ShardCall};
-use crate::base::histogram::FIRST_NANOS;
-use crate::base::histogram::Histogram;
+use crate::base::histogram::{FIRST_NANOS, Histogram};
 use crate::base::process::banner;
 use crate::base::process::scheduling::in_background;
 use crate::core::delivery::Kind;
@@ -449,8 +448,8 @@ impl Worker {
         inbox.take_changed(&mut self.changed);
         let Worker { engine, subscriptions, publisher, changed, .. } = self;
         let mut out = Driver::new(subscriptions, publisher);
-        for (consumer, active) in changed.drain(..) {
-            engine.engine_mut().interest_changed(consumer, active, time, &mut out);
+        for (tag, active) in changed.drain(..) {
+            engine.engine_mut().interest_changed(watcher_of(tag), active, time, &mut out);
         }
         if engine.next_deadline().is_some_and(|deadline| deadline <= time) {
             out.turn_ends = Some(Instant::now() + SLICE / 2);

@@ -29,7 +29,7 @@ use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::config::RetentionPolicy;
 use jetstream::headers;
 use jetstream::shard::{
-    ClientId, CompletedRequest, Incoming, Outgoing, Requester as Sender, Target,
+    ClientId, CompletedRequest, ConsumerId, Incoming, Outgoing, Requester as Sender, Target,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -525,8 +525,8 @@ impl ClusterState {
         let Some(id) = id.filter(|_| self.leads_asset(&stream, cx.engine)) else {
             return self.refuse(&call, request, ErrorKind::ClusterNotAvail.into(), cx);
         };
-        let has_state = |consumer| {
-            !self.groups_of.contains_key(&consumer) || cx.engine.knows_consumer(consumer)
+        let has_state = |consumer: ConsumerId| {
+            !self.groups_of.contains_key(&consumer.into()) || cx.engine.knows_consumer(consumer)
         };
         let assigned = self.meta.assignments().stream(&stream.account, &stream.stream);
         let mut wanted: Vec<_> =

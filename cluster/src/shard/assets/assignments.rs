@@ -15,7 +15,7 @@ use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
-use jetstream::shard::{Level, ReplyTo};
+use jetstream::shard::{AssetId, ConsumerId, GroupId, Level, ReplyTo, StreamId};
 use jetstream::store::error::StoreResult;
 use jetstream::stream::Stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -60,9 +60,9 @@ pub(crate) struct Changes {
     /// It is repeated after the task of [`ClusterState::syncs_first`].
     has_synced: bool,
     /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait for.
-    reopening: VecDeque<(u64, VecDeque<Change>)>,
+    reopening: VecDeque<(StreamId, VecDeque<Change>)>,
     /// The logs that consumers have left, by engine id. Each stays until its consumer's state is saved.
-    retired_logs: BTreeMap<u64, String>,
+    retired_logs: BTreeMap<ConsumerId, String>,
     /// By stream.
     blocked: BTreeMap<Asset, Blocked>,
     /// By stream and name: the latest change of each consumer that waits for the stream's replica.
@@ -167,7 +167,7 @@ impl ClusterState {
     /// Carries out blocked changes before a stalled replica goes on. With a backlog of entries that each lend its store
     /// to a task, the store would otherwise never be free for them.
     pub(crate) fn host_before_resuming(&mut self, cx: &mut ClusterContext<'_>) {
-        let is_awaited = |id: &u64| {
+        let is_awaited = |id: &GroupId| {
             let replica = self.stream_replicas.get(id);
             replica.is_some_and(|replica| {
                 self.control.changes.is_blocked(&replica.account, &replica.name)
@@ -188,9 +188,9 @@ impl ClusterState {
     ) -> bool {
         if let Some(id) = cx.engine.hosted(&stream.account, &stream.stream) {
             let changed = match change {
-                Change::Stream(..) | Change::NoStream(..) => Some(id),
+                Change::Stream(..) | Change::NoStream(..) => Some(id.into()),
                 Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) => {
-                    cx.engine.hosted_consumer(id, &consumer.name)
+                    cx.engine.hosted_consumer(id, &consumer.name).map(AssetId::from)
                 }
             };
             return !cx.engine.can_apply(id) || changed.is_some_and(|id| cx.engine.is_saving(id));
@@ -244,7 +244,7 @@ impl ClusterState {
         account: &str,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let groups: Vec<u64> =
+        let groups: Vec<GroupId> =
             self.control.assets.of_account(account).take(GROUPS_PER_TURN).collect();
         for id in &groups {
             self.stop_group(*id, Files::Keep, cx);
@@ -335,7 +335,7 @@ impl ClusterState {
             return false;
         }
         let Some(id) = cx.engine.hosted(&stream.account, &stream.stream) else { return false };
-        let Some(group) = self.groups_of.get(&id).copied() else { return false };
+        let Some(group) = self.groups_of.get(&id.into()).copied() else { return false };
         if consumer.group.is_replicated() || cx.engine.hosted_consumer(id, name).is_some() {
             return false;
         }
@@ -432,7 +432,7 @@ impl ClusterState {
             Ok(None) => self.control.changes.is_unfinished = true,
             Ok(Some(id)) => {
                 self.control.changes.accounts.insert(account.to_owned());
-                self.assignment_hosted(stream, id, reply, cx);
+                self.assignment_hosted(stream, id.into(), reply, cx);
             }
             Err(error) => {
                 if error.is(ErrorKind::NotEnabledForAccount) {
@@ -450,7 +450,7 @@ impl ClusterState {
         &mut self,
         new: &StreamAssignment,
         cx: &mut ClusterContext<'_>,
-    ) -> Result<Option<u64>, ApiError> {
+    ) -> Result<Option<StreamId>, ApiError> {
         let stream = asset(new.account(), new.name(), None);
         if let Some(group) = self.unreplayed_log(&stream, &new.group, cx) {
             return self.host_stream(&new.with_group(group), cx);
@@ -460,7 +460,7 @@ impl ClusterState {
             Some(id) => {
                 let is_update = cx.engine.stream(id).is_some_and(|it| *it.config() != config);
                 if let Some(replica) =
-                    self.groups_of.get(&id).and_then(|it| self.stream_replicas.get_mut(it))
+                    self.groups_of.get(&id.into()).and_then(|it| self.stream_replicas.get_mut(it))
                 {
                     replica.progress.is_updated |= is_update;
                 }
@@ -500,17 +500,17 @@ impl ClusterState {
         if self.syncs_first(id, new, cx) {
             return Ok(None);
         }
-        if !group.is_replicated() && self.groups_of.contains_key(&id) {
+        if !group.is_replicated() && self.groups_of.contains_key(&id.into()) {
             // The log is about to be deleted.
             let synced = cx.engine.replica(id).map(Stream::sync).transpose();
             synced.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             cx.engine.release_replica(id, cx.now, cx.out);
         }
-        let has_left = self.leave_replaced_group(id, group, cx);
+        let has_left = self.leave_replaced_group(id.into(), group, cx);
         if has_left || self.keeps_log(group) {
             ScaleDownMarker::of(&stream, cx.engine).clear();
         }
-        if !self.groups_of.contains_key(&id) {
+        if !self.groups_of.contains_key(&id.into()) {
             // A replica may have led the group that it has left.
             if cx.engine.stream(id).is_some_and(Stream::is_replicated) {
                 cx.engine.lead_stream(id, false, cx.now, cx.out);
@@ -519,14 +519,14 @@ impl ClusterState {
                 cx.engine.restart_replica(id, cx.now);
             }
         }
-        if self.groups_of.contains_key(&id) {
+        if self.groups_of.contains_key(&id.into()) {
             self.follow_group(id, new, cx);
         } else if group.is_replicated() {
             if cx.engine.spawn_replicate(id) {
                 return Ok(None);
             }
             self.join_group(id, new, cx);
-            self.group_joined(stream, id, group, cx);
+            self.group_joined(stream, id.into(), group, cx);
         }
         Ok(Some(id))
     }
@@ -535,7 +535,7 @@ impl ClusterState {
     /// know which consumers need a message before it accepts one.
     fn reopen_consumers(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         mut consumers: VecDeque<Change>,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -556,12 +556,13 @@ impl ClusterState {
     /// The replica applies nothing until the change is repeated, so nothing is left to sync then.
     fn syncs_first(
         &mut self,
-        id: u64,
+        id: StreamId,
         new: &StreamAssignment,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let keeps_log = self.keeps_log(&new.group);
-        let replica = self.groups_of.get(&id).and_then(|group| self.stream_replicas.get_mut(group));
+        let replica =
+            self.groups_of.get(&id.into()).and_then(|group| self.stream_replicas.get_mut(group));
         let Some(replica) = replica.filter(|_| !self.control.changes.has_synced) else {
             return false;
         };
@@ -625,13 +626,13 @@ impl ClusterState {
     /// consumer's files, and only then deletes the log. Returns `false` while a task does that.
     fn retire_consumer_log(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         file: ScaleDownMarker,
         group: &Group,
         cx: &mut ClusterContext<'_>,
     ) -> StoreResult<bool> {
         let mut retired = self.control.changes.retired_logs.remove(&id);
-        if let Some(number) = self.groups_of.get(&id).copied()
+        if let Some(number) = self.groups_of.get(&id.into()).copied()
             && let Some(log) = self.control.assets.get(number).map(|found| found.group.clone())
         {
             if !group.is_replicated() || (log != group.name && file.read().as_ref() == Some(&log)) {
@@ -659,7 +660,7 @@ impl ClusterState {
     /// Leaves a local asset's group if `group` replaces it or needs no log. Returns whether it left.
     fn leave_replaced_group(
         &mut self,
-        local: u64,
+        local: AssetId,
         group: &Group,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -738,7 +739,7 @@ impl ClusterState {
         logs: Files,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let mut groups: Vec<u64> =
+        let mut groups: Vec<GroupId> =
             self.control.assets.of_stream(stream).take(GROUPS_PER_TURN + 1).collect();
         let is_done = groups.len() <= GROUPS_PER_TURN;
         if !is_done {
@@ -848,7 +849,7 @@ impl ClusterState {
         let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
         match self.host_consumer(stream, grown.as_ref().unwrap_or(new), cx) {
             Ok(None) => self.control.changes.is_unfinished = true,
-            Ok(Some(id)) => self.assignment_hosted(consumer, id, reply, cx),
+            Ok(Some(id)) => self.assignment_hosted(consumer, id.into(), reply, cx),
             Err(error) => self.report_failure(&consumer, error, reply, cx),
         }
     }
@@ -857,10 +858,10 @@ impl ClusterState {
     /// creates it, saves it or counts its messages.
     fn host_consumer(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         new: &ConsumerAssignment,
         cx: &mut ClusterContext<'_>,
-    ) -> Result<Option<u64>, ApiError> {
+    ) -> Result<Option<ConsumerId>, ApiError> {
         let consumer = asset(new.account(), &new.stream, Some(&new.name));
         if let Some(group) = self.unreplayed_log(&consumer, &new.group, cx) {
             return self.host_consumer(stream, &ConsumerAssignment { group, ..new.clone() }, cx);
@@ -890,8 +891,8 @@ impl ClusterState {
         if !retired.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
             return Ok(None);
         }
-        self.leave_replaced_group(id, group, cx);
-        let has_group = self.groups_of.contains_key(&id);
+        self.leave_replaced_group(id.into(), group, cx);
+        let has_group = self.groups_of.contains_key(&id.into());
         if !has_group {
             let converted = cx.engine.convert_consumer(id, is_replica, || Ok(()), now, cx.out);
             if !converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
@@ -901,7 +902,7 @@ impl ClusterState {
         if is_replica {
             self.follow_consumer_group(id, new, cx);
             if !has_group {
-                self.group_joined(consumer, id, group, cx);
+                self.group_joined(consumer, id.into(), group, cx);
             }
         }
         // The reply shows the count. A replica's waits in `send_replies`.
@@ -938,7 +939,7 @@ impl ClusterState {
         if let Some(id) = self.group_of(consumer, cx.engine) {
             self.stop_group(id, Files::Delete, cx);
         }
-        let id = super::local_id(consumer, cx.engine);
+        let id = super::local_id(consumer, cx.engine).and_then(AssetId::consumer);
         let requested =
             reply.map(|reply| ReplyTo { account: &self.settings.system_account, reply });
         cx.engine.remove_hosted_consumer(id, requested, cx.now, cx.out);

@@ -15,7 +15,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{ClientId, Incoming, Outgoing};
+use jetstream::shard::{AssetId, ClientId, Incoming, Outgoing};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub(crate) struct Confirmations(BTreeMap<u64, Waiting>);
 struct Waiting {
     consumer: Asset,
     /// Its id in the engine.
-    local: u64,
+    local: AssetId,
     reply: Reply,
     until: Time,
 }
@@ -65,7 +65,7 @@ impl ClusterState {
     pub(crate) fn awaits_confirmation(
         &mut self,
         asset: &Asset,
-        local: u64,
+        local: AssetId,
         reply: &Reply,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -134,7 +134,7 @@ impl ClusterState {
             .filter(|stream| stream.config().retention == RetentionPolicy::Interest)?;
         let leader = self
             .groups
-            .raft(*self.groups_of.get(&local)?)?
+            .raft(*self.groups_of.get(&local.into())?)?
             .leader()
             .filter(|leader| *leader != self.own)?;
         let (account, stream, consumer) =

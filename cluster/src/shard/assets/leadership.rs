@@ -11,7 +11,7 @@ use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::StepdownRequest;
 use jetstream::api::shapes;
 use jetstream::config::Placement;
-use jetstream::shard::Level;
+use jetstream::shard::{GroupId, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 
@@ -27,14 +27,14 @@ struct Balancing {
     from: Time,
     until: Time,
     /// Each group is handed over once: the successor may be an observer that does not take it.
-    transferred: BTreeSet<u64>,
+    transferred: BTreeSet<GroupId>,
 }
 
 /// Why this server may not lead.
 pub(crate) struct Leadership {
     is_lame_duck: bool,
     /// The groups that have yet to follow a change of whether this server may lead.
-    pub unchecked: BTreeSet<u64>,
+    pub unchecked: BTreeSet<GroupId>,
     /// This server extends another cluster's domain over a leafnode; the meta leader is in that cluster.
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
@@ -72,7 +72,7 @@ impl ClusterState {
     /// Serves a request to step down as a group's leader. Does nothing for an asset without a group.
     pub(crate) fn step_down(
         &mut self,
-        id: Option<u64>,
+        id: Option<GroupId>,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
@@ -83,7 +83,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn successor(&mut self, id: u64, placement: &Placement) -> Result<PeerId, ApiError> {
+    fn successor(&mut self, id: GroupId, placement: &Placement) -> Result<PeerId, ApiError> {
         let mut peers =
             self.groups.raft(id).map(|raft| raft.members().peers.clone()).unwrap_or_default();
         let refuse = |text: String| ErrorKind::ClusterNoPeers.with(text);
@@ -111,7 +111,7 @@ impl ClusterState {
 
     /// Transfers leadership of a group, if this server leads it. Without a `successor`, prefers a member that is
     /// online, and so not in lame duck mode.
-    fn transfer(&mut self, id: u64, successor: Option<PeerId>, cx: &mut ClusterContext<'_>) {
+    fn transfer(&mut self, id: GroupId, successor: Option<PeerId>, cx: &mut ClusterContext<'_>) {
         let Some(raft) = self.groups.raft(id) else { return };
         let mut peers = raft.replicas();
         peers.retain(|found| raft.members().peers.contains(&found.peer));
@@ -126,7 +126,7 @@ impl ClusterState {
     }
 
     /// Whether this server must not lead a group.
-    fn must_observe(&self, id: u64) -> bool {
+    fn must_observe(&self, id: GroupId) -> bool {
         let leadership = &self.control.leadership;
         let account = self.control.assets.get(id).map(|group| &group.asset.account);
         leadership.is_lame_duck
@@ -135,7 +135,7 @@ impl ClusterState {
     }
 
     /// Makes this server an observer of a group, if it has to be one.
-    pub(crate) fn apply_observer_rules(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn apply_observer_rules(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         // A group of one has no other member to lead it.
         let has_others = self.groups.raft(id).is_some_and(|raft| raft.members().cluster_size > 1);
         if has_others && self.must_observe(id) {
@@ -144,7 +144,7 @@ impl ClusterState {
     }
 
     /// Transfers leadership of a group, and stops campaigning in it.
-    pub(crate) fn withdraw(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn withdraw(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.transfer(id, None, cx);
         let time = cx.time;
         self.groups.call(id, time, cx.out, |raft, _| raft.set_observer(true, time));
@@ -243,7 +243,7 @@ impl ClusterState {
         self.control.leadership.balancing.take_if(|balancing| balancing.until <= now);
         let Some(balancing) = &self.control.leadership.balancing else { return };
         // For each peer: how many more of the shared groups this server leads, and one that the peer could take.
-        let mut surplus: BTreeMap<PeerId, (i64, Option<u64>)> = BTreeMap::new();
+        let mut surplus: BTreeMap<PeerId, (i64, Option<GroupId>)> = BTreeMap::new();
         for (id, group) in self.control.assets.iter() {
             let Some(raft) = self.groups.raft(id) else { continue };
             if let Some(leader) = raft.leader().filter(|leader| *leader != self.own) {

@@ -15,7 +15,7 @@ use crate::raft::types::{Index, PeerId, Term};
 use crate::shard::replica::streams::StreamReplica;
 use crate::shard::{ClusterContext, ClusterState, is_over_after};
 use jetstream::api::responses::MigrationStatus;
-use jetstream::shard::{ClientId, Incoming, Level, Outgoing};
+use jetstream::shard::{AssetId, ClientId, GroupId, Incoming, Level, Outgoing};
 use jetstream::util::random::Random;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -55,10 +55,10 @@ enum Preparation {
 
 /// The groups that may have to change their peers.
 pub(crate) struct Migrations {
-    groups: BTreeMap<u64, Migration>,
-    due: BTreeSet<(Time, u64)>,
+    groups: BTreeMap<GroupId, Migration>,
+    due: BTreeSet<(Time, GroupId)>,
     /// Groups whose preparation found no task free. The end of a task checks the next one at once.
-    unprepared: BTreeSet<u64>,
+    unprepared: BTreeSet<GroupId>,
     /// The prefix of the subjects on which peers answer.
     pub inbox: String,
 }
@@ -98,11 +98,11 @@ impl Migrations {
         self.due.first().map(|(at, _)| *at)
     }
 
-    pub fn check_soon(&mut self, id: u64, now: Time) {
+    pub fn check_soon(&mut self, id: GroupId, now: Time) {
         self.schedule(id, now + SOON);
     }
 
-    fn schedule(&mut self, id: u64, at: Time) {
+    fn schedule(&mut self, id: GroupId, at: Time) {
         let migration = self.groups.entry(id).or_default();
         let is_earlier = self.due.remove(&(migration.due, id)) && migration.due < at;
         if !is_earlier {
@@ -111,7 +111,7 @@ impl Migrations {
         self.due.insert((migration.due, id));
     }
 
-    pub fn forget(&mut self, id: u64) {
+    pub fn forget(&mut self, id: GroupId) {
         self.unprepared.remove(&id);
         if let Some(migration) = self.groups.remove(&id) {
             self.due.remove(&(migration.due, id));
@@ -119,7 +119,7 @@ impl Migrations {
     }
 
     /// What the leader of a group is waiting for.
-    pub fn status(&self, id: u64) -> Option<&MigrationStatus> {
+    pub fn status(&self, id: GroupId) -> Option<&MigrationStatus> {
         self.groups.get(&id)?.status.as_ref()
     }
 }
@@ -164,7 +164,7 @@ impl ClusterState {
     }
 
     /// Takes a group's next migration step. Returns whether the group must be checked again.
-    fn migrate(&mut self, id: u64, cx: &mut ClusterContext<'_>) -> bool {
+    fn migrate(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
         let Some(replicated) = self.control.assets.get(id) else { return false };
         let (asset, leads) = (replicated.asset.clone(), replicated.leads);
         let assigned =
@@ -197,7 +197,7 @@ impl ClusterState {
 
     fn next_step(
         &self,
-        id: u64,
+        id: GroupId,
         asset: &Asset,
         (group, replicas): (&Group, usize),
         term: Term,
@@ -258,7 +258,7 @@ impl ClusterState {
     /// Returns the type and the text of the status that the step gives the group.
     fn take_step(
         &mut self,
-        id: u64,
+        id: GroupId,
         asset: &Asset,
         step: Step,
         cx: &mut ClusterContext<'_>,
@@ -301,7 +301,7 @@ impl ClusterState {
     /// the step may proceed.
     fn is_durable_without_log(
         &mut self,
-        id: u64,
+        id: GroupId,
         asset: &Asset,
         step: &Step,
         cx: &mut ClusterContext<'_>,
@@ -317,10 +317,13 @@ impl ClusterState {
             return migration.preparation == Preparation::Done;
         }
         let (file, log) = (ScaleDownMarker::of(asset, cx.engine), group.group.clone());
-        let has_task = if asset.consumer.is_some() {
-            cx.engine.save_consumer(group.local, id, move || file.write(&log), cx.now)
-        } else {
-            cx.engine.write_for_stream(group.local, id, move || file.write(&log).is_ok())
+        let has_task = match group.local {
+            AssetId::Consumer(consumer) => {
+                cx.engine.save_consumer(consumer, id, move || file.write(&log), cx.now)
+            }
+            AssetId::Stream(stream) => {
+                cx.engine.write_for_stream(stream, id, move || file.write(&log).is_ok())
+            }
         };
         if has_task {
             migration.preparation = Preparation::Running;
@@ -332,7 +335,7 @@ impl ClusterState {
     }
 
     /// Handles the end of a task of [`ClusterState::is_durable_without_log`]. After a failure the next check tries again.
-    pub(crate) fn end_preparing(&mut self, id: u64, is_saved: bool, now: Time) {
+    pub(crate) fn end_preparing(&mut self, id: GroupId, is_saved: bool, now: Time) {
         let migrations = &mut self.control.migrations;
         if let Some(next) = migrations.unprepared.pop_first() {
             migrations.schedule(next, now);
@@ -349,7 +352,7 @@ impl ClusterState {
     /// Sends a step to the meta leader, unless the same one was sent just now.
     fn request_step(
         &mut self,
-        id: u64,
+        id: GroupId,
         asset: &Asset,
         step: Step,
         cx: &mut ClusterContext<'_>,
@@ -408,7 +411,7 @@ impl ClusterState {
     /// whether the group must be checked again.
     fn evict(
         &mut self,
-        id: u64,
+        id: GroupId,
         asset: &Asset,
         removed: &[PeerId],
         cx: &mut ClusterContext<'_>,
@@ -435,7 +438,7 @@ impl ClusterState {
     }
 
     /// Asks the other members of a stream's group whether they have its messages.
-    fn check_peers(&mut self, id: u64, asset: &Asset, cx: &mut ClusterContext<'_>) {
+    fn check_peers(&mut self, id: GroupId, asset: &Asset, cx: &mut ClusterContext<'_>) {
         let (Some(raft), system) = (self.groups.raft(id), &self.settings.system_account) else {
             return;
         };
@@ -453,7 +456,7 @@ impl ClusterState {
                 subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
                 body = raftz.as_ref().unwrap_or(&check);
             }
-            let reply = format!("{}{id}.{peer}", self.control.migrations.inbox);
+            let reply = format!("{}{}.{peer}", self.control.migrations.inbox, id.get());
             let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
             cx.out.send(system, ClientId::API, Outgoing { reply: reply.as_bytes(), ..request });
         }
@@ -495,7 +498,7 @@ impl ClusterState {
         }
         let response: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
         if let Some((id, peer)) = source.split_once('.')
-            && let (Ok(id), Some(peer)) = (id.parse(), peer_of(peer))
+            && let (Ok(id), Some(peer)) = (id.parse().map(GroupId::new), peer_of(peer))
             && let Some(migration) = migrations.groups.get_mut(&id)
             && let Some(raft) = self.groups.raft(id)
         {

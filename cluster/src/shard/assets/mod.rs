@@ -18,7 +18,7 @@ use crate::shard::api::router::RequestInfo;
 use crate::shard::groups::GroupEvent;
 use crate::shard::{ClusterContext, ClusterState};
 use assignments::Files;
-use jetstream::shard::{Announcement, Level, ReplyTo, Shard};
+use jetstream::shard::{Announcement, AssetId, ConsumerId, GroupId, Level, ReplyTo, Shard};
 use jetstream::stream::Stream;
 use jetstream::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,7 +78,7 @@ impl Reply {
 pub(crate) struct Replicated {
     pub asset: Asset,
     /// Its id in the engine.
-    pub local: u64,
+    pub local: AssetId,
     /// The name of its group.
     pub group: String,
     /// The term in which this server leads it, and since when.
@@ -102,49 +102,52 @@ struct Leaderless {
 /// The replicated assets on this server, by group id.
 #[derive(Default)]
 pub(crate) struct Assets {
-    groups: BTreeMap<u64, Replicated>,
+    groups: BTreeMap<GroupId, Replicated>,
     /// The group ids in asset order: a stream, then its consumers.
-    by_asset: BTreeMap<Asset, u64>,
-    leaderless: BTreeMap<u64, Leaderless>,
+    by_asset: BTreeMap<Asset, GroupId>,
+    leaderless: BTreeMap<GroupId, Leaderless>,
     /// Groups that this server leads and that have replies to send.
-    replying: BTreeSet<u64>,
+    replying: BTreeSet<GroupId>,
 }
 
 /// The maximum number of replies that wait for one group. Beyond that the oldest is dropped: its client has given up.
 const MAX_REPLIES: usize = 1_024;
 
 impl Assets {
-    pub fn get(&self, id: u64) -> Option<&Replicated> {
+    pub fn get(&self, id: GroupId) -> Option<&Replicated> {
         self.groups.get(&id)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &Replicated)> {
+    pub fn iter(&self) -> impl Iterator<Item = (GroupId, &Replicated)> {
         self.groups.iter().map(|(id, found)| (*id, found))
     }
 
     /// The groups of a stream and of its consumers.
-    pub fn of_stream(&self, stream: &Asset) -> impl Iterator<Item = u64> {
+    pub fn of_stream(&self, stream: &Asset) -> impl Iterator<Item = GroupId> {
         let from = self.by_asset.range(stream..);
         let own =
             from.take_while(|(a, _)| a.account == stream.account && a.stream == stream.stream);
         own.map(|(_, id)| *id)
     }
 
-    pub fn of_account(&self, account: &str) -> impl Iterator<Item = u64> {
+    pub fn of_account(&self, account: &str) -> impl Iterator<Item = GroupId> {
         let from = self.by_asset.range(super::control::asset(account, "", None)..);
         from.take_while(move |(asset, _)| asset.account == account).map(|(_, id)| *id)
     }
 }
 
 /// The id that the engine has for an asset.
-pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<u64> {
+pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<AssetId> {
     let stream = engine.hosted(&asset.account, &asset.stream)?;
-    asset.consumer.as_ref().map_or(Some(stream), |name| engine.hosted_consumer(stream, name))
+    asset
+        .consumer
+        .as_ref()
+        .map_or(Some(stream.into()), |name| engine.hosted_consumer(stream, name).map(AssetId::from))
 }
 
 impl ClusterState {
     /// The number of an asset's RAFT group on this server.
-    pub(crate) fn group_of(&self, asset: &Asset, engine: &Shard) -> Option<u64> {
+    pub(crate) fn group_of(&self, asset: &Asset, engine: &Shard) -> Option<GroupId> {
         self.groups_of.get(&local_id(asset, engine)?).copied()
     }
 
@@ -196,7 +199,7 @@ impl ClusterState {
     pub(crate) fn group_joined(
         &mut self,
         asset: Asset,
-        local: u64,
+        local: AssetId,
         group: &Group,
         cx: &ClusterContext<'_>,
     ) {
@@ -222,7 +225,7 @@ impl ClusterState {
     }
 
     /// Stops taking part in a group.
-    pub(crate) fn stop_group(&mut self, id: u64, log: Files, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn stop_group(&mut self, id: GroupId, log: Files, cx: &mut ClusterContext<'_>) {
         let assets = &mut self.control.assets;
         let Some(stopped) = assets.groups.remove(&id) else { return };
         assets.by_asset.remove(&stopped.asset);
@@ -235,9 +238,9 @@ impl ClusterState {
         if log == Files::Keep {
             self.groups.keep_log(id);
         }
-        match stopped.asset.consumer {
-            Some(_) => self.leave_consumer_group(stopped.local, cx),
-            None => self.leave_group(stopped.local, cx),
+        match stopped.local {
+            AssetId::Consumer(consumer) => self.leave_consumer_group(consumer, cx),
+            AssetId::Stream(stream) => self.leave_group(stream, cx),
         }
     }
 
@@ -245,7 +248,7 @@ impl ClusterState {
     pub(crate) fn assignment_hosted(
         &mut self,
         asset: Asset,
-        local: u64,
+        local: AssetId,
         reply: Option<Reply>,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -277,15 +280,21 @@ impl ClusterState {
             let Some(group) = assets.groups.get_mut(&id).filter(|g| g.leads.is_some()) else {
                 continue;
             };
-            let consumer = self.consumers.get(&id);
-            if group.replies.iter().any(|reply| reply.announcement == Announcement::Updated) {
-                cx.engine.propose_limits(group.local);
-            }
-            if consumer
-                .is_some_and(|found| !found.delivers || !cx.engine.knows_consumer(group.local))
-                || cx.engine.is_counting(group.local)
-                || cx.engine.stream(group.local).is_some_and(Stream::has_limits_in_flight)
-            {
+            let waits = match group.local {
+                AssetId::Stream(stream) => {
+                    if group.replies.iter().any(|reply| reply.announcement == Announcement::Updated)
+                    {
+                        cx.engine.propose_limits(stream);
+                    }
+                    cx.engine.stream(stream).is_some_and(Stream::has_limits_in_flight)
+                }
+                AssetId::Consumer(consumer) => {
+                    let replica = self.consumers.get(&id);
+                    replica.is_some_and(|it| !it.delivers || !cx.engine.knows_consumer(consumer))
+                        || cx.engine.is_counting(consumer)
+                }
+            };
+            if waits {
                 assets.replying.insert(id);
                 continue;
             }
@@ -299,7 +308,7 @@ impl ClusterState {
     /// Forgets the replies that are left to another server, once that can send them: an entry of its term is committed,
     /// and a consumer's start. If it falls before that, its successor answers. If it falls while it still counts a
     /// consumer's messages or awaits a confirmation, nobody does, and the client must ask again.
-    pub(crate) fn forget_sent_replies(&mut self, id: u64, engine: &Shard) {
+    pub(crate) fn forget_sent_replies(&mut self, id: GroupId, engine: &Shard) {
         let Some(group) = self.control.assets.groups.get_mut(&id) else { return };
         let other_has_committed = |raft: &Raft| {
             raft.leader().is_some_and(|leader| leader != self.own)
@@ -307,7 +316,7 @@ impl ClusterState {
         };
         if group.is_left_to_leader
             && self.groups.raft(id).is_some_and(other_has_committed)
-            && (group.asset.consumer.is_none() || engine.knows_consumer(group.local))
+            && group.local.consumer().is_none_or(|it| engine.knows_consumer(it))
         {
             (group.replies, group.is_left_to_leader) = (Vec::new(), false);
         }
@@ -316,7 +325,7 @@ impl ClusterState {
     fn send_reply(
         &mut self,
         asset: &Asset,
-        local: u64,
+        local: AssetId,
         reply: &Reply,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -328,7 +337,7 @@ impl ClusterState {
     pub(crate) fn announce(
         &mut self,
         asset: &Asset,
-        local: u64,
+        local: AssetId,
         reply: &Reply,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -342,7 +351,7 @@ impl ClusterState {
     /// Follows the leadership of an asset's group.
     pub(crate) fn on_asset_event(
         &mut self,
-        id: u64,
+        id: GroupId,
         events: &GroupEvent,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -365,7 +374,7 @@ impl ClusterState {
                     // This was the stream's last log, which is applied now.
                     self.requeue(&asset.account, Some(&asset.stream));
                 }
-                if asset.consumer.is_some() {
+                if let AssetId::Consumer(local) = local {
                     self.seed_consumer_log(id, local, *term, cx);
                 }
                 self.advise_leader(id, cx);
@@ -387,7 +396,13 @@ impl ClusterState {
     }
 
     /// A consumer that was unreplicated has a state that its new log lacks. Its first entry gives it to the peers.
-    fn seed_consumer_log(&mut self, id: u64, local: u64, term: Term, cx: &mut ClusterContext<'_>) {
+    fn seed_consumer_log(
+        &mut self,
+        id: GroupId,
+        local: ConsumerId,
+        term: Term,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let has_snapshot =
             self.groups.raft(id).is_some_and(|raft| raft.log_start().index > Index(0));
         if has_snapshot {

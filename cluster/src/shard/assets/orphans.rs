@@ -20,7 +20,7 @@ use crate::shard::exchange::META_SHARD;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::config::{StorageType, StreamMeta};
 use jetstream::disk::Durability;
-use jetstream::shard::Level;
+use jetstream::shard::{Level, StreamKey};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use sublist::subject::subjects_collide;
@@ -65,7 +65,7 @@ pub(crate) struct Orphans {
 /// A comparison of the stored streams with the assignments, which takes several turns.
 struct Check {
     /// The accounts and names of the streams that are left.
-    streams: BTreeSet<(String, String)>,
+    streams: BTreeSet<StreamKey>,
     /// Some stream must be checked again.
     is_waiting: bool,
 }
@@ -86,9 +86,9 @@ impl ClusterState {
     }
 
     /// The accounts and names of this shard's streams that have a directory.
-    fn stored_streams(&self, cx: &ClusterContext<'_>) -> Vec<(String, String)> {
+    fn stored_streams(&self, cx: &ClusterContext<'_>) -> Vec<StreamKey> {
         let mut streams = cx.engine.stored_stream_names();
-        streams.retain(|(account, name)| self.shard.holds(account, name));
+        streams.retain(|StreamKey { account, name }| self.shard.holds(account, name));
         streams
     }
 
@@ -128,7 +128,7 @@ impl ClusterState {
     }
 
     fn check_orphans(&mut self, cx: &mut ClusterContext<'_>) {
-        let mut streams: BTreeSet<(String, String)> = self.stored_streams(cx).into_iter().collect();
+        let mut streams: BTreeSet<StreamKey> = self.stored_streams(cx).into_iter().collect();
         streams.extend(cx.engine.hosted_streams());
         self.control.orphans.check = Some(Check { streams, is_waiting: false });
         self.resume_orphan_check(cx);
@@ -141,7 +141,7 @@ impl ClusterState {
         let (own, is_adopting) = (self.own, self.is_adopting(cx));
         for checked in 0..CHECKED_PER_TURN {
             let next = (checked == 0 || !cx.out.is_turn_over()).then(|| streams.pop_first());
-            let Some((account, name)) = next.flatten() else { break };
+            let Some(StreamKey { account, name }) = next.flatten() else { break };
             let assigned = self.meta.assignments().stream(&account, &name);
             if cx.engine.is_opening(&account, &name) {
                 is_waiting = true;
@@ -168,7 +168,7 @@ impl ClusterState {
         }
         self.control.orphans.has_adopted = true;
         if is_adopting {
-            for (account, name) in self.stored_streams(cx) {
+            for StreamKey { account, name } in self.stored_streams(cx) {
                 self.requeue(&account, Some(&name));
             }
         }
@@ -379,7 +379,7 @@ impl ClusterState {
 
     /// Sets aside all stored streams. None of them may be running.
     pub(crate) fn set_aside_all(&mut self, cx: &mut ClusterContext<'_>) {
-        for (account, name) in self.stored_streams(cx) {
+        for StreamKey { account, name } in self.stored_streams(cx) {
             Self::move_files(&account, &name, false, cx);
         }
     }

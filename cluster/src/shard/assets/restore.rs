@@ -21,7 +21,7 @@ use jetstream::api::requests::RestoreRequest;
 use jetstream::api::responses::{Response, RestoreStarted};
 use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Planned};
+use jetstream::shard::{Level, Planned, RestoreId};
 use std::sync::Arc;
 
 /// How often restored consumers that have no assignment yet are proposed again.
@@ -31,7 +31,7 @@ const PROPOSE_AGAIN: Time = Time::from_secs(1);
 pub(crate) struct Restore {
     assignment: StreamAssignment,
     /// The restore in the engine, until it has ended.
-    unpacking: Option<u64>,
+    unpacking: Option<RestoreId>,
     /// The archive's consumers that have no assignment yet.
     consumers: Vec<ConsumerAssignment>,
     due: Time,
@@ -97,7 +97,7 @@ impl ClusterState {
         }
         let client = serde_json::from_slice(&new.client.encode_whole()).unwrap_or_default();
         let (config, created) = (new.running_config(), Some(new.created));
-        let (id, body): (u64, RestoreStarted) =
+        let (id, body): (RestoreId, RestoreStarted) =
             cx.engine.start_restore(new.account(), config, created, client, cx.now, cx.out);
         let kind = Call::Stream { stream: "", call: StreamCall::Restore }.response_type();
         let json = Response { kind, error: None, body }.to_json();

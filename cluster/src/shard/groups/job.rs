@@ -3,7 +3,7 @@
 use super::GroupWork;
 use crate::raft::storage::{GroupLog, Journal, LogOptions};
 use crate::raft::types::{Found, Index, LogEvent, LogRead, PeerId, Recovered, Snapshot};
-use jetstream::shard::Job;
+use jetstream::shard::{GroupId, Job};
 use jetstream::store::error::StoreResult;
 use jetstream::util::time::Timestamp;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ type Opened = (GroupLog, Recovered, Option<Arc<Snapshot>>);
 
 /// A job that opens a group's log.
 pub(crate) struct Opening {
-    id: u64,
+    id: GroupId,
     options: LogOptions,
     now: Timestamp,
     /// The log has failed, and may lack writes that only the journal has.
@@ -46,12 +46,12 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    pub fn new(id: u64, options: LogOptions, now: Timestamp) -> Opening {
+    pub fn new(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
         Opening { id, options, now, has_failed: false, opened: None }
     }
 
     /// The same for a log that has failed.
-    pub fn again(id: u64, options: LogOptions, now: Timestamp) -> Opening {
+    pub fn again(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
         Opening { has_failed: true, ..Opening::new(id, options, now) }
     }
 
@@ -61,7 +61,7 @@ impl Opening {
     }
 
     /// The group's id.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> GroupId {
         self.id
     }
 
@@ -81,7 +81,7 @@ impl Opening {
     }
 
     /// Returns the group id and the result.
-    pub fn finish(self) -> (u64, StoreResult<Opened>) {
+    pub fn finish(self) -> (GroupId, StoreResult<Opened>) {
         let not_run = || Err(jetstream::store::error::StoreError::Closed);
         (self.id, self.opened.unwrap_or_else(not_run))
     }

@@ -19,7 +19,7 @@ use crate::raft::{
 };
 use bytes::Bytes;
 use jetstream::disk::{SharedDisk, remove_dir_if_exists};
-use jetstream::shard::{ClientId, Host, Level, Outgoing as Message, ParallelFor, Target};
+use jetstream::shard::{GroupId, Host, Level, Outgoing as Message, ParallelFor, Target};
 use jetstream::store::error::StoreError;
 use jetstream::util::time::Timestamp;
 use job::Opening;
@@ -104,7 +104,7 @@ impl Group {
     /// Sends a message, unless it is large or waits behind a large one. Returns a record that a job must encode now.
     fn send_in_order(
         &mut self,
-        id: u64,
+        id: GroupId,
         message: Outgoing,
         now: Time,
         out: &mut dyn Host,
@@ -148,24 +148,24 @@ pub(super) struct Groups {
     /// The system account.
     account: Arc<str>,
     journal: Arc<Journal>,
-    groups: BTreeMap<u64, Group>,
-    opening: BTreeMap<u64, Unopened>,
-    due: BTreeSet<(Time, u64)>,
-    logs_due: BTreeSet<(Timestamp, u64)>,
+    groups: BTreeMap<GroupId, Group>,
+    opening: BTreeMap<GroupId, Unopened>,
+    due: BTreeSet<(Time, GroupId)>,
+    logs_due: BTreeSet<(Timestamp, GroupId)>,
     /// Groups whose logs failed for a full disk, and when to open them again.
-    reopening: BTreeMap<u64, Time>,
+    reopening: BTreeMap<GroupId, Time>,
     /// Groups whose logs have failed and not recovered yet; with a time once they are open again.
-    failing: BTreeMap<u64, Option<Time>>,
+    failing: BTreeMap<GroupId, Option<Time>>,
     /// Leaders whose inboxes this server has seen interest in, by account, each with one of its groups.
-    reachable: BTreeMap<(PeerId, Arc<str>), u64>,
+    reachable: BTreeMap<(PeerId, Arc<str>), GroupId>,
     /// A group has changed its leader or its account since `reachable` was made.
     has_new_leader: bool,
     /// See [`Groups::take_active`].
-    active: BTreeSet<u64>,
+    active: BTreeSet<GroupId>,
     /// Groups whose logs have something to write or read.
-    logs: VecDeque<u64>,
+    logs: VecDeque<GroupId>,
     /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait behind them.
-    lone_jobs: VecDeque<(u64, LogJob)>,
+    lone_jobs: VecDeque<(GroupId, LogJob)>,
     /// See [`Groups::next_work`].
     shared_first: bool,
     /// See [`LONE_JOBS_PER_OPENING`].
@@ -174,14 +174,14 @@ pub(super) struct Groups {
     jobs_ahead: u8,
     openings: VecDeque<Opening>,
     /// The first of each group's unsent messages, until a job takes it.
-    large_records: VecDeque<(u64, Arc<Record>)>,
-    events: VecDeque<(u64, GroupEvent)>,
+    large_records: VecDeque<(GroupId, Arc<Record>)>,
+    events: VecDeque<(GroupId, GroupEvent)>,
     /// Groups with committed entries that were not handed up.
-    ready: BTreeSet<u64>,
+    ready: BTreeSet<GroupId>,
     /// Directories of groups that were left while another thread had their files.
-    leaving: BTreeMap<u64, (SharedDisk, PathBuf)>,
+    leaving: BTreeMap<GroupId, (SharedDisk, PathBuf)>,
     /// See [`Groups::keep_log`].
-    kept: Option<u64>,
+    kept: Option<GroupId>,
     /// Directories that are to be removed.
     removals: VecDeque<(SharedDisk, PathBuf)>,
     /// Directories that jobs are removing.
@@ -195,8 +195,8 @@ fn subject(kind: &str, group: &str) -> String {
     format!("$NRG.{kind}.{group}")
 }
 
-fn subscribe(account: &str, id: u64, subject: &str, out: &mut dyn Host) {
-    out.subscribe(account, ClientId(id), subject, None, Target::Group(id));
+fn subscribe(account: &str, id: GroupId, subject: &str, out: &mut dyn Host) {
+    out.subscribe(account, id.client(), subject, None, Target::Group(id));
 }
 
 fn inbox(subject: &Bytes) -> Option<Inbox> {
@@ -235,7 +235,7 @@ impl Groups {
     }
 
     /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that is done.
-    pub fn open(&mut self, id: u64, config: Config, mut opening: Opening) {
+    pub fn open(&mut self, id: GroupId, config: Config, mut opening: Opening) {
         opening.replay_if_behind(&self.journal);
         let (name, options) = (opening.name().to_owned(), opening.options().clone());
         let account = self.account.clone();
@@ -333,7 +333,7 @@ impl Groups {
     }
 
     /// The log of a group has failed for a full disk: the member is gone until it can open the log again.
-    fn close_for_now(&mut self, id: u64, now: Time, out: &mut dyn Host) {
+    fn close_for_now(&mut self, id: GroupId, now: Time, out: &mut dyn Host) {
         let Some(group) = self.groups.get(&id) else { return };
         let (mut config, mut options) = (*group.origin).clone();
         config.seed = config.seed.wrapping_add(1);
@@ -349,19 +349,19 @@ impl Groups {
     }
 
     /// Logs the first of a series of failures.
-    fn record_failure(&mut self, id: u64, text: &str, out: &mut dyn Host) {
+    fn record_failure(&mut self, id: GroupId, text: &str, out: &mut dyn Host) {
         if self.failing.insert(id, None).is_none() {
             out.log(Level::Error, text);
         }
     }
 
     /// Whether a group's log has failed. Its member cannot tell whether the others have a leader.
-    pub fn has_failed_log(&self, id: u64) -> bool {
+    pub fn has_failed_log(&self, id: GroupId) -> bool {
         self.failing.contains_key(&id)
     }
 
     /// See [`Raft::is_isolated_leader`].
-    pub fn is_isolated_leader(&self, id: u64, now: Time) -> bool {
+    pub fn is_isolated_leader(&self, id: GroupId, now: Time) -> bool {
         self.raft(id).is_some_and(|raft| raft.is_isolated_leader(now))
     }
 
@@ -383,7 +383,7 @@ impl Groups {
     }
 
     /// Takes the groups in which anything but heartbeats has happened since the last call.
-    pub fn take_active(&mut self) -> BTreeSet<u64> {
+    pub fn take_active(&mut self) -> BTreeSet<GroupId> {
         std::mem::take(&mut self.active)
     }
 
@@ -404,12 +404,12 @@ impl Groups {
     }
 
     /// Tells a group that its leader cannot be reached.
-    pub fn leader_lost(&mut self, id: u64, leader: PeerId, now: Time, out: &mut dyn Host) {
+    pub fn leader_lost(&mut self, id: GroupId, leader: PeerId, now: Time, out: &mut dyn Host) {
         self.step(id, Input::Unreachable(leader), now, out);
     }
 
     /// The groups whose leaders were reachable at the last call, and are not now.
-    pub fn find_lost_leaders(&mut self, out: &dyn Host) -> Vec<(u64, PeerId)> {
+    pub fn find_lost_leaders(&mut self, out: &dyn Host) -> Vec<(GroupId, PeerId)> {
         let (mut seen, mut lost) = (BTreeMap::new(), BTreeSet::new());
         self.has_new_leader = false;
         for (id, group) in &self.groups {
@@ -437,22 +437,22 @@ impl Groups {
     }
 
     /// The entries of a group that are not committed yet.
-    pub fn uncommitted(&self, id: u64) -> u64 {
+    pub fn uncommitted(&self, id: GroupId) -> u64 {
         self.raft(id).map_or(0, |raft| raft.last().index.0.saturating_sub(raft.progress().0.0))
     }
 
     /// The last entry of a group that its owner has got.
-    pub fn handed_over(&self, id: u64) -> Index {
+    pub fn handed_over(&self, id: GroupId) -> Index {
         self.groups.get(&id).map(|group| group.unapplied.handed_over()).unwrap_or_default()
     }
 
     /// Whether a group's log is too far behind to take more entries.
-    pub fn is_congested(&self, id: u64) -> bool {
+    pub fn is_congested(&self, id: GroupId) -> bool {
         self.groups.get(&id).is_some_and(|group| group.unwritten_bytes > MAX_UNWRITTEN_BYTES)
     }
 
     /// The last applied entry of a group and the entries up to it, if a snapshot of its owner can replace some.
-    pub fn compactable(&self, id: u64) -> Option<(Index, u64)> {
+    pub fn compactable(&self, id: GroupId) -> Option<(Index, u64)> {
         let group = self.groups.get(&id)?;
         let (applied, start) = (group.raft.progress().1, group.raft.log_start().index);
         let is_exact = applied == group.unapplied.handed_over();
@@ -460,13 +460,13 @@ impl Groups {
     }
 
     /// The account that carries the messages of a group.
-    pub fn traffic_account(&self, id: u64) -> &str {
+    pub fn traffic_account(&self, id: GroupId) -> &str {
         let unopened = self.opening.get(&id).map(|unopened| &unopened.account);
         unopened.or_else(|| Some(&self.groups.get(&id)?.account)).unwrap_or(&self.account)
     }
 
     /// The members of a group, or its assigned peers until its log is open.
-    pub fn peers(&self, id: u64) -> &[PeerId] {
+    pub fn peers(&self, id: GroupId) -> &[PeerId] {
         match self.raft(id) {
             Some(raft) => &raft.members().peers,
             None => self.opening.get(&id).map_or(&[], |unopened| &unopened.config.assigned),
@@ -474,7 +474,7 @@ impl Groups {
     }
 
     /// Moves the messages of a group to another account.
-    pub fn move_traffic(&mut self, id: u64, account: &str, now: Time, out: &mut dyn Host) {
+    pub fn move_traffic(&mut self, id: GroupId, account: &str, now: Time, out: &mut dyn Host) {
         if let Some(unopened) = self.opening.get_mut(&id) {
             unopened.account = account.into();
         } else if let Some(group) = self.groups.get_mut(&id) {
@@ -490,7 +490,7 @@ impl Groups {
     }
 
     /// Makes the next [`Groups::leave`] of a group leave its log on the disk.
-    pub fn keep_log(&mut self, id: u64) {
+    pub fn keep_log(&mut self, id: GroupId) {
         self.kept = Some(id);
     }
 
@@ -500,7 +500,7 @@ impl Groups {
     }
 
     /// Leaves a group, and removes the directory of its log.
-    pub fn leave(&mut self, id: u64, disk: SharedDisk, dir: PathBuf, out: &mut dyn Host) {
+    pub fn leave(&mut self, id: GroupId, disk: SharedDisk, dir: PathBuf, out: &mut dyn Host) {
         // The last one may hand the leadership over.
         self.send_held(id, out);
         let is_postponed = self.postponed.extract_if(.., |opening| opening.id() == id).count() > 0;
@@ -528,25 +528,25 @@ impl Groups {
     }
 
     /// What another thread had of a group that was left has come back.
-    fn returned(&mut self, id: u64) {
+    fn returned(&mut self, id: GroupId) {
         self.removals.extend(self.leaving.remove(&id));
     }
 
-    pub fn raft(&self, id: u64) -> Option<&Raft> {
+    pub fn raft(&self, id: GroupId) -> Option<&Raft> {
         self.groups.get(&id).map(|group| &group.raft)
     }
 
-    pub fn log(&self, id: u64) -> Option<&GroupLog> {
+    pub fn log(&self, id: GroupId) -> Option<&GroupLog> {
         self.groups.get(&id).map(|group| &group.log)
     }
 
     /// The next piece of news.
-    pub fn take_event(&mut self) -> Option<(u64, GroupEvent)> {
+    pub fn take_event(&mut self) -> Option<(GroupId, GroupEvent)> {
         self.events.pop_front()
     }
 
     /// Groups with entries to apply, in a circle that begins at the id `first`.
-    pub fn ready(&self, first: u64) -> impl Iterator<Item = u64> {
+    pub fn ready(&self, first: GroupId) -> impl Iterator<Item = GroupId> {
         self.ready.range(first..).chain(self.ready.range(..first)).copied()
     }
 
@@ -556,7 +556,7 @@ impl Groups {
     }
 
     /// The next entry that a group has agreed on. The owner applies it before it asks again.
-    pub fn take_committed(&mut self, id: u64) -> Option<Arc<Record>> {
+    pub fn take_committed(&mut self, id: GroupId) -> Option<Arc<Record>> {
         let group = self.groups.get_mut(&id)?;
         let record = group.unapplied.take();
         if record.is_none() {
@@ -571,21 +571,21 @@ impl Groups {
     }
 
     /// Everything that was handed up of a group is applied.
-    pub fn applied(&mut self, id: u64, now: Time, out: &mut dyn Host) {
+    pub fn applied(&mut self, id: GroupId, now: Time, out: &mut dyn Host) {
         if let Some(group) = self.groups.get(&id) {
             let index = group.unapplied.handed_over();
             self.step(id, Input::Applied(index), now, out);
         }
     }
 
-    fn step(&mut self, id: u64, input: Input, now: Time, out: &mut dyn Host) {
+    fn step(&mut self, id: GroupId, input: Input, now: Time, out: &mut dyn Host) {
         self.call(id, now, out, |raft, effects| raft.step(input, now, effects));
     }
 
     /// Calls the engine of a group, and carries out what follows.
     pub fn call<T>(
         &mut self,
-        id: u64,
+        id: GroupId,
         now: Time,
         out: &mut dyn Host,
         call: impl FnOnce(&mut Raft, &mut Effects) -> T,
@@ -598,7 +598,13 @@ impl Groups {
     }
 
     /// Steps down as the leader of a group. Does nothing to a follower.
-    pub fn step_down(&mut self, id: u64, successor: Option<PeerId>, now: Time, out: &mut dyn Host) {
+    pub fn step_down(
+        &mut self,
+        id: GroupId,
+        successor: Option<PeerId>,
+        now: Time,
+        out: &mut dyn Host,
+    ) {
         self.call(id, now, out, |raft, effects| raft.step_down(successor, now, effects));
     }
 
@@ -608,7 +614,7 @@ impl Groups {
     /// When it does not lead it in that term.
     pub fn propose(
         &mut self,
-        id: u64,
+        id: GroupId,
         term: Term,
         operations: Vec<Bytes>,
         now: Time,
@@ -624,7 +630,7 @@ impl Groups {
     /// A message for a group.
     pub fn received(
         &mut self,
-        id: u64,
+        id: GroupId,
         to: &Bytes,
         reply: &Bytes,
         payload: &Bytes,
@@ -688,7 +694,7 @@ impl Groups {
         }
     }
 
-    fn record_log_deadline(&mut self, id: u64) {
+    fn record_log_deadline(&mut self, id: GroupId) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         let due = group.log.next_deadline();
         if let Some(before) = std::mem::replace(&mut group.log_deadline, due) {
@@ -697,7 +703,7 @@ impl Groups {
         self.logs_due.extend(due.map(|at| (at, id)));
     }
 
-    fn record_work(&mut self, id: u64) {
+    fn record_work(&mut self, id: GroupId) {
         if let Some(group) = self.groups.get_mut(&id)
             && !std::mem::replace(&mut group.has_work, true)
         {
@@ -808,7 +814,7 @@ impl Groups {
     /// Sends a large append entry, and the messages that have waited for it.
     fn send_encoded(
         &mut self,
-        id: u64,
+        id: GroupId,
         record: &Arc<Record>,
         payload_crlf: Option<Bytes>,
         now: Time,
@@ -824,7 +830,7 @@ impl Groups {
         }
         if let Some(payload_crlf) = payload_crlf {
             let to = to.as_ref().map_or(group.entries_subject.as_bytes(), |to| &to.0);
-            out.send_shared(&group.account, ClientId(id), to, &reply.0, &payload_crlf);
+            out.send_shared(&group.account, id.client(), to, &reply.0, &payload_crlf);
         }
         for message in std::mem::take(&mut group.unsent).into_iter().skip(1) {
             self.large_records
@@ -833,7 +839,7 @@ impl Groups {
     }
 
     /// Sends a group's held messages without waiting for a job.
-    fn send_held(&mut self, id: u64, out: &mut dyn Host) {
+    fn send_held(&mut self, id: GroupId, out: &mut dyn Host) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         for message in std::mem::take(&mut group.unsent) {
             send(&group.account, id, group, &message, out);
@@ -842,7 +848,7 @@ impl Groups {
     }
 
     /// Entries that were not in memory any more.
-    fn read_again(&mut self, id: u64, found: Found) {
+    fn read_again(&mut self, id: GroupId, found: Found) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         group.reads = false;
         match found {
@@ -859,7 +865,7 @@ impl Groups {
         }
     }
 
-    fn carry_out(&mut self, id: u64, effects: Effects, now: Time, out: &mut dyn Host) {
+    fn carry_out(&mut self, id: GroupId, effects: Effects, now: Time, out: &mut dyn Host) {
         let Effects { writes, reads, messages, events } = effects;
         let Some(group) = self.groups.get_mut(&id) else { return };
         // A request takes its way back through a gateway only if its inbox is subscribed to already.
@@ -902,7 +908,7 @@ impl Groups {
         }
     }
 
-    fn on_message(&mut self, id: u64, event: Event, now: Time, out: &mut dyn Host) {
+    fn on_message(&mut self, id: GroupId, event: Event, now: Time, out: &mut dyn Host) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         if let Event::Committed(index) = event {
             group.unapplied.commit(index);
@@ -968,7 +974,11 @@ impl Groups {
     }
 
     /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their events.
-    fn run_at_once(&mut self, jobs: impl IntoIterator<Item = (u64, LogJob)>, spread: &ParallelFor) {
+    fn run_at_once(
+        &mut self,
+        jobs: impl IntoIterator<Item = (GroupId, LogJob)>,
+        spread: &ParallelFor,
+    ) {
         let jobs: Vec<_> = jobs.into_iter().map(|(id, job)| (id, Mutex::new(job))).collect();
         spread(jobs.len(), &|at| jobs[at].1.lock().unwrap_or_else(PoisonError::into_inner).run());
         for (id, job) in jobs {
@@ -982,11 +992,11 @@ impl Groups {
 /// What is to be done for groups by another thread. Waits for the disk when run.
 pub(crate) enum GroupWork {
     Open(Box<Opening>),
-    Logs(Vec<(u64, LogJob)>, Arc<Journal>),
+    Logs(Vec<(GroupId, LogJob)>, Arc<Journal>),
     Remove(SharedDisk, PathBuf),
     /// Makes the payload of a large append entry, as [`Host::send_shared`] takes it.
     Encode {
-        id: u64,
+        id: GroupId,
         record: Arc<Record>,
         payload_crlf: Option<Bytes>,
     },
@@ -1006,7 +1016,7 @@ impl GroupWork {
             GroupWork::Logs(jobs, journal) => match jobs.as_mut_slice() {
                 [(_, job)] => job.run(),
                 _ => {
-                    let (ids, mut all): (Vec<u64>, Vec<LogJob>) =
+                    let (ids, mut all): (Vec<GroupId>, Vec<LogJob>) =
                         std::mem::take(jobs).into_iter().unzip();
                     journal.run(&mut all);
                     *jobs = ids.into_iter().zip(all).collect();
@@ -1055,11 +1065,11 @@ fn read(
     }))
 }
 
-fn send(account: &str, id: u64, group: &Group, message: &Outgoing, out: &mut dyn Host) {
+fn send(account: &str, id: GroupId, group: &Group, message: &Outgoing, out: &mut dyn Host) {
     let none = Bytes::new();
     let mut deliver = |to: &[u8], reply: &Bytes, payload: &[u8]| {
         let message = Message { reply, ..Message::plain(to, payload) };
-        out.send(account, ClientId(id), message);
+        out.send(account, id.client(), message);
     };
     match message {
         Outgoing::VoteRequest { request, reply } => {

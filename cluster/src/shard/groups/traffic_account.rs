@@ -6,10 +6,15 @@
 
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
+use jetstream::shard::GroupId;
 
 impl ClusterState {
     /// Moves the group of a stream or consumer to the account that it belongs in now. Returns whether it moved.
-    pub(crate) fn choose_traffic_account(&mut self, id: u64, cx: &mut ClusterContext<'_>) -> bool {
+    pub(crate) fn choose_traffic_account(
+        &mut self,
+        id: GroupId,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
         let of_stream = self.stream_replicas.get(&id).map(|replica| &replica.account);
         let Some(owner) = of_stream.or_else(|| Some(&self.consumers.get(&id)?.account)) else {
             return false;
@@ -30,7 +35,7 @@ impl ClusterState {
     /// through the account itself.
     pub(crate) fn count_replicated(
         &self,
-        id: u64,
+        id: GroupId,
         messages: usize,
         entries: &[Bytes],
         cx: &mut ClusterContext<'_>,

@@ -8,7 +8,7 @@
 use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
 use crate::raft::{State, Time};
 use crate::shard::{ClusterContext, ClusterState};
-use jetstream::shard::{Incoming, Level};
+use jetstream::shard::{GroupId, Incoming, Level};
 
 /// For how many heartbeats a stranger is ignored without a sign of the group's own leader. That is less than an
 /// election timeout, so a member that is merely behind disturbs nobody.
@@ -41,7 +41,7 @@ impl ClusterState {
     /// Whether a message for a group is one that the meta group must not see.
     pub(crate) fn ignores_foreign_peer(
         &mut self,
-        id: u64,
+        id: GroupId,
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) -> bool {

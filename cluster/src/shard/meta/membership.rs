@@ -4,11 +4,10 @@ use crate::meta::nodes::{Node, peer_id};
 use crate::raft::Time;
 use crate::raft::types::{Index, PeerId};
 use crate::shard::assets::assignments::Files;
-use crate::shard::meta;
 use crate::shard::meta::Meta;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::{ClusterContext, ClusterState, meta};
 use jetstream::disk::Durability;
-use jetstream::shard::Level;
+use jetstream::shard::{Level, StreamKey};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -204,7 +203,7 @@ impl ClusterState {
     /// Stops all streams and leaves the meta group.
     fn stop_all(&mut self, logs: Files, cx: &mut ClusterContext<'_>) {
         self.command_all(move |shard, cx| {
-            for (account, stream) in cx.engine.hosted_streams() {
+            for StreamKey { account, name: stream } in cx.engine.hosted_streams() {
                 while !shard.leave_stream_groups(
                     &crate::shard::control::asset(&account, &stream, None),
                     logs,

@@ -26,7 +26,7 @@ use jetstream::api::responses::{EmptyBody, Response};
 use jetstream::api::subjects::Call;
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
-use jetstream::shard::{ClientId, Level, Target};
+use jetstream::shard::{GroupId, Level, Target};
 use jetstream::util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ impl ServerShard {
 /// The meta group as this server sees it. A stream shard uses only `assignments` and `is_starting`.
 pub(super) struct Meta {
     /// The id of its RAFT group; on a stream shard 0, which no group has.
-    pub id: u64,
+    pub id: GroupId,
     assignments: Assignments,
     /// The last entry in the snapshot that a task encodes.
     encoding: Option<Index>,
@@ -110,7 +110,7 @@ impl Default for Meta {
     fn default() -> Meta {
         Meta {
             encoding: None,
-            id: 0,
+            id: GroupId::default(),
             assignments: Assignments::recovering(),
             proposed: None,
             in_flight: VecDeque::new(),
@@ -166,7 +166,7 @@ impl Meta {
 impl ClusterState {
     /// Opens the meta group, and forgets all assignments until its log is replayed.
     pub(super) fn start_meta(&mut self, cx: &mut ClusterContext<'_>) {
-        let id = cx.engine.next_id();
+        let id = cx.engine.next_id(GroupId::new);
         let options = LogOptions {
             disk: cx.engine.disk().clone(),
             dir: self.logs_dir(cx).join(NAME),
@@ -233,7 +233,7 @@ impl ClusterState {
         cx.out.send_system(&format!("$NRG.P.{NAME}"), &op.encode());
     }
 
-    pub(super) fn events(&mut self, id: u64, events: GroupEvent, cx: &mut ClusterContext<'_>) {
+    pub(super) fn events(&mut self, id: GroupId, events: GroupEvent, cx: &mut ClusterContext<'_>) {
         if id == self.meta.id {
             return self.on_meta_event(events, cx);
         }
@@ -268,7 +268,7 @@ impl ClusterState {
                 self.meta.leader_since = Some(cx.now);
                 cx.out.log(Level::Info, "Self is new JetStream cluster metadata leader");
                 let system = &self.settings.system_account;
-                cx.out.subscribe(system, ClientId(id), LEADER_SUBJECTS, None, Target::Cluster);
+                cx.out.subscribe(system, id.client(), LEADER_SUBJECTS, None, Target::Cluster);
                 cx.out.send_system("$SYS.REQ.SERVER.PING", b"");
                 self.check_recovered(cx);
                 self.advise_meta_leader(cx);
@@ -326,7 +326,7 @@ impl ClusterState {
     /// Applies a group's committed record. Returns whether all of it was applied.
     pub(super) fn apply(
         &mut self,
-        id: u64,
+        id: GroupId,
         record: &Arc<Record>,
         cx: &mut ClusterContext<'_>,
     ) -> bool {

@@ -1,7 +1,7 @@
 //! Advisories about leaders, quorums and members.
 
 use crate::shard::{ClusterContext, ClusterState};
-use jetstream::shard::{ClientId, Outgoing};
+use jetstream::shard::{ClientId, GroupId, Outgoing};
 use serde_json::{Value, json};
 
 impl ClusterState {
@@ -47,17 +47,23 @@ impl ClusterState {
         self.advise_system("DOMAIN.LEADER_ELECTED", "domain_leader_elected", fields, cx);
     }
 
-    pub(crate) fn advise_leader(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn advise_leader(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let leader = json!({ "leader": self.settings.server_name });
         self.advise_group(id, "leader_elected", &leader, cx);
     }
 
-    pub(crate) fn advise_quorum_lost(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn advise_quorum_lost(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.advise_group(id, "quorum_lost", &json!({}), cx);
     }
 
     /// Publishes an advisory about a group in its own account and in the system account.
-    fn advise_group(&mut self, id: u64, event: &str, extra: &Value, cx: &mut ClusterContext<'_>) {
+    fn advise_group(
+        &mut self,
+        id: GroupId,
+        event: &str,
+        extra: &Value,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let Some(asset) = self.control.assets.get(id).map(|group| group.asset.clone()) else {
             return;
         };

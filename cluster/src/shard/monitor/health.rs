@@ -14,7 +14,7 @@ use crate::shard::assets::local_id;
 use crate::shard::control::asset;
 use crate::shard::{ClusterState, ServerShard};
 use jetstream::quote::quote;
-use jetstream::shard::{Shard, StoredStreams, Unhealthy};
+use jetstream::shard::{AssetId, GroupId, Shard, StoredStreams, Unhealthy};
 use jetstream::util::time::Timestamp;
 use std::ops::Bound::{Included, Unbounded};
 
@@ -100,7 +100,7 @@ impl ClusterState {
     }
 
     /// A message suffix naming the peers that a damaged member must hear from; empty if there are none.
-    fn awaited_peers(&self, id: u64) -> String {
+    fn awaited_peers(&self, id: GroupId) -> String {
         let awaited = self.groups.raft(id).map(|raft| raft.waits_for()).unwrap_or_default();
         if awaited.is_empty() {
             return String::new();
@@ -230,7 +230,7 @@ impl Check<'_> {
         if let Some(error) = cluster.control.failures.get(&stream) {
             return Some(format!("stream assignment error: {error}"));
         }
-        let Some(local) = local_id(&stream, engine) else {
+        let Some(local) = local_id(&stream, engine).and_then(AssetId::stream) else {
             return Some("stream not found".to_owned());
         };
         if let Some(error) = engine.stream(local).and_then(|stream| stream.trouble()) {
@@ -241,7 +241,7 @@ impl Check<'_> {
         }
         let found = cluster
             .groups_of
-            .get(&local)
+            .get(&local.into())
             .and_then(|id| Some((*id, cluster.stream_replicas.get(id)?)));
         let Some((id, replica)) = found else { return Some("group node missing".to_owned()) };
         if let Some(error) = &replica.failure {
@@ -289,14 +289,14 @@ impl Check<'_> {
     }
 
     /// Blames the RAFT log if that has failed, and the store of the stream or consumer otherwise.
-    fn write_error(&self, id: u64, kind: &str, error: &str) -> String {
+    fn write_error(&self, id: GroupId, kind: &str, error: &str) -> String {
         let has_log =
             self.cluster.groups.raft(id).is_some_and(|raft| raft.state() != State::Closed);
         format!("{} write error: {error}", if has_log { kind } else { "node" })
     }
 
     /// `leads` is set once a leader has applied its whole log.
-    fn group_problem(&self, id: u64, group: &Group, leads: bool) -> Option<String> {
+    fn group_problem(&self, id: GroupId, group: &Group, leads: bool) -> Option<String> {
         let Check { cluster, time, .. } = *self;
         let Some(raft) = cluster.groups.raft(id) else {
             return Some("group node missing".to_owned());

@@ -8,7 +8,7 @@ use crate::raft::types::PeerId;
 use crate::shard::assets::local_id;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
-use jetstream::shard::{Shard, StreamView};
+use jetstream::shard::{AssetId, GroupId, Shard, StreamView};
 
 /// A replica that has been silent this long is not current, whatever its last known lag.
 const SILENT: Time = Time::from_secs(10);
@@ -24,9 +24,13 @@ impl ClusterState {
     ) {
         let Some(local) = local_id(asset, cx.engine) else { return };
         let cluster = self.cluster_info(asset, cx.engine, cx.time);
-        if asset.consumer.is_some() {
-            return cx.engine.show_consumer(local, cluster);
-        }
+        let local = match local {
+            AssetId::Stream(id) => id,
+            AssetId::Consumer(id) => {
+                cx.engine.show_consumer(id, cluster);
+                return;
+            }
+        };
         let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else {
             return;
         };
@@ -92,7 +96,12 @@ impl ClusterState {
     }
 
     /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others' progress.
-    pub(crate) fn replica_infos(&self, id: u64, peers: &[PeerId], now: Time) -> Vec<ReplicaInfo> {
+    pub(crate) fn replica_infos(
+        &self,
+        id: GroupId,
+        peers: &[PeerId],
+        now: Time,
+    ) -> Vec<ReplicaInfo> {
         let raft = self.groups.raft(id);
         let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
         let leader = raft.and_then(|raft| raft.leader());
@@ -125,7 +134,7 @@ impl ClusterState {
         ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
     }
 
-    fn desired_info(&self, id: u64, group: &Group) -> Option<DesiredInfo> {
+    fn desired_info(&self, id: GroupId, group: &Group) -> Option<DesiredInfo> {
         let status = self.control.migrations.status(id).cloned();
         let Some(desired) = &group.desired else {
             let is_changing = self.groups.raft(id)?.members().peers.len() != group.peers.len();

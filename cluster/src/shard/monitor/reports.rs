@@ -11,7 +11,7 @@ use crate::raft::{Raft, State, Time};
 use crate::shard::control::asset;
 use crate::shard::{ClusterState, ServerShard, meta};
 use jetstream::api::responses::ReplicaInfo;
-use jetstream::shard::{AccountDetail, ConsumerRaftGroup, Shard, StreamDetail};
+use jetstream::shard::{AccountDetail, ConsumerRaftGroup, GroupId, Shard, StreamDetail};
 use jetstream::types::StreamState;
 use jetstream::util::time::Timestamp;
 use serde::Serialize;
@@ -312,12 +312,18 @@ impl ClusterState {
         }
     }
 
-    fn is_catching_up(&self, id: u64, raft: &Raft) -> bool {
+    fn is_catching_up(&self, id: GroupId, raft: &Raft) -> bool {
         let replica = self.stream_replicas.get(&id);
         raft.is_catching_up() || replica.is_some_and(|replica| replica.progress.catch_up.is_some())
     }
 
-    fn group_report(&self, id: u64, asset: &Asset, name: &str, time: Time) -> Option<GroupReport> {
+    fn group_report(
+        &self,
+        id: GroupId,
+        asset: &Asset,
+        name: &str,
+        time: Time,
+    ) -> Option<GroupReport> {
         let (raft, log) = (self.groups.raft(id)?, self.groups.log(id)?);
         let ((committed, applied), hard_state) = (raft.progress(), raft.hard_state());
         let (followers, known) = (raft.replicas(), raft.committed_members());
@@ -386,7 +392,7 @@ impl ClusterState {
         let (group, replicas) = (&stream.group, stream.replicas());
         let offline = self.offline_peers(group);
         let local = engine.hosted(stream.account(), stream.name());
-        let id = local.and_then(|local| self.groups_of.get(&local).copied());
+        let id = local.and_then(|local| self.groups_of.get(&local.into()).copied());
         let member = id.and_then(|id| Some((id, self.groups.raft(id)?)));
         let leader = member.and_then(|(_, raft)| raft.leader());
         let unavailable =
@@ -411,7 +417,7 @@ impl ClusterState {
     }
 
     /// The members of a stream's group that this server knows to be behind, itself included.
-    fn peers_behind(&self, id: u64, raft: &Raft, time: Time) -> Vec<PeerId> {
+    fn peers_behind(&self, id: GroupId, raft: &Raft, time: Time) -> Vec<PeerId> {
         let followers = raft.replicas().into_iter().filter(|follower| {
             follower.lag >= BEHIND.0
                 || (follower.lag > 0 && follower.last_seen + BEHIND.1 < time)

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use jetstream::api::error::ApiError;
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Shard};
+use jetstream::shard::{GroupId, Level, Shard, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::StoreError;
@@ -87,7 +87,7 @@ enum Step {
 
 /// Whether a replica must wait for a task that loads blocks before it stores `message`.
 pub(crate) fn awaits_blocks(
-    stream: u64,
+    stream: StreamId,
     message: &ReplicatedMessage,
     cx: &mut ClusterContext<'_>,
 ) -> bool {
@@ -98,7 +98,7 @@ pub(crate) fn awaits_blocks(
 
 impl ClusterState {
     /// Whether the next record of a group can be applied.
-    pub(crate) fn can_apply(&self, id: u64, engine: &Shard) -> bool {
+    pub(crate) fn can_apply(&self, id: GroupId, engine: &Shard) -> bool {
         let Some(replica) = self.stream_replicas.get(&id) else {
             return self.consumers.get(&id).is_none_or(|replica| replica.decoding.is_none());
         };
@@ -109,14 +109,19 @@ impl ClusterState {
     }
 
     /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
-    pub(crate) fn restore_stream(&mut self, id: u64, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
+    pub(crate) fn restore_stream(
+        &mut self,
+        id: GroupId,
+        snapshot: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) {
         self.end_catch_up(id, cx);
         let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
         replica.progress.unfinished = None;
         self.await_snapshot(id, snapshot, cx);
     }
 
-    fn await_snapshot(&mut self, id: u64, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
+    fn await_snapshot(&mut self, id: GroupId, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
@@ -129,7 +134,7 @@ impl ClusterState {
     }
 
     /// Stops applying entries to a replica: the next ones may build on what is missing.
-    pub(crate) fn fail_replica(&mut self, id: u64, error: String, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn fail_replica(&mut self, id: GroupId, error: String, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
         if replica.failure.is_none() {
             let text =
@@ -145,7 +150,7 @@ impl ClusterState {
     /// Fails a replica after a store error. If the disk is only full, the replica resumes when space is free.
     pub(crate) fn store_failed(
         &mut self,
-        id: u64,
+        id: GroupId,
         error: &StoreError,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -160,7 +165,7 @@ impl ClusterState {
         self.replication.stalled.iter().any(|id| self.can_resume_one(*id, engine))
     }
 
-    pub(crate) fn can_resume_one(&self, id: u64, engine: &Shard) -> bool {
+    pub(crate) fn can_resume_one(&self, id: GroupId, engine: &Shard) -> bool {
         self.stream_replicas.get(&id).is_none_or(|replica| {
             replica.failure.is_none()
                 && replica.progress.purge.is_none()
@@ -175,7 +180,8 @@ impl ClusterState {
         self.end_purges(cx);
         self.host_before_resuming(cx);
         let stalled = self.replication.stalled.iter().copied();
-        let ready: Vec<u64> = stalled.filter(|id| self.can_resume_one(*id, cx.engine)).collect();
+        let ready: Vec<GroupId> =
+            stalled.filter(|id| self.can_resume_one(*id, cx.engine)).collect();
         ready.into_iter().for_each(|id| self.resume_one(id, cx));
     }
 
@@ -191,7 +197,7 @@ impl ClusterState {
         }
     }
 
-    fn resume_one(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    fn resume_one(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.replication.stalled.remove(&id);
         self.replication.cut.remove(&id);
         self.resume_replica(id, cx);
@@ -205,7 +211,7 @@ impl ClusterState {
         }
     }
 
-    fn resume_replica(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    fn resume_replica(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(local) = self.stream_replicas.get_mut(&id) else { return };
         let (stream, progress) = (local.stream, &mut local.progress);
         if let Some(state) = progress.snapshot.take() {
@@ -234,7 +240,7 @@ impl ClusterState {
     /// Applies a record's entries to a replica, starting at `from`. Returns whether all were applied.
     pub(crate) fn apply_to_stream(
         &mut self,
-        id: u64,
+        id: GroupId,
         record: &Arc<Record>,
         from: usize,
         cx: &mut ClusterContext<'_>,
@@ -277,8 +283,8 @@ impl ClusterState {
 
     fn apply_entry(
         &mut self,
-        id: u64,
-        stream: u64,
+        id: GroupId,
+        stream: StreamId,
         entry: &Entry,
         role: Role,
         cx: &mut ClusterContext<'_>,
@@ -349,7 +355,7 @@ impl ClusterState {
         }
     }
 
-    fn not_applied(&mut self, id: u64, why: NotApplied, cx: &mut ClusterContext<'_>) -> Step {
+    fn not_applied(&mut self, id: GroupId, why: NotApplied, cx: &mut ClusterContext<'_>) -> Step {
         match why {
             NotApplied::Missing(last) => self.start_catch_up(id, last, cx),
             NotApplied::Failed(error) => self.store_failed(id, &error, cx),
@@ -360,7 +366,12 @@ impl ClusterState {
     }
 
     /// Starts to give a replica's store other limits.
-    pub(crate) fn enforce_limits(&mut self, id: u64, limits: Limits, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn enforce_limits(
+        &mut self,
+        id: GroupId,
+        limits: Limits,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let Some(replica) = self.stream_replicas.get(&id) else { return };
         if let Err(error) = cx.engine.enforce_limits(replica.stream, limits, cx.now, cx.out) {
             self.store_failed(id, &error, cx);
@@ -369,8 +380,8 @@ impl ClusterState {
 
     fn apply_marker(
         &mut self,
-        id: u64,
-        stream: u64,
+        id: GroupId,
+        stream: StreamId,
         marker: Marker,
         cx: &mut ClusterContext<'_>,
     ) -> Step {
@@ -417,8 +428,8 @@ impl ClusterState {
 
     fn begin_purge(
         &mut self,
-        id: u64,
-        stream: u64,
+        id: GroupId,
+        stream: StreamId,
         purge: Purge,
         cx: &mut ClusterContext<'_>,
     ) -> Step {
@@ -445,7 +456,7 @@ impl ClusterState {
     /// Answers the purges that have ended. One that failed is applied again.
     fn end_purges(&mut self, cx: &mut ClusterContext<'_>) {
         while let Some((stream, purged)) = cx.engine.take_purged() {
-            let Some(id) = self.groups_of.get(&stream).copied() else { continue };
+            let Some(id) = self.groups_of.get(&stream.into()).copied() else { continue };
             let Some(replica) = self.stream_replicas.get_mut(&id) else { continue };
             let requested = replica.progress.purge.take().filter(|_| replica.leads.is_some());
             match purged {

@@ -13,7 +13,7 @@ use crate::raft::types::Index;
 use crate::shard::{ClusterContext, ClusterState, is_over_after};
 use bytes::Bytes;
 use jetstream::headers;
-use jetstream::shard::{ClientId, Incoming, Level, Outgoing, Target};
+use jetstream::shard::{ClientId, GroupId, Incoming, Level, Outgoing, Target};
 use jetstream::store::error::StoreError;
 use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
@@ -78,7 +78,7 @@ impl CatchUp {
 
 /// The catch-up of a replica on another server.
 pub(crate) struct CatchupSender {
-    group: u64,
+    group: GroupId,
     peer: String,
     inbox: Bytes,
     next: StreamSequence,
@@ -127,7 +127,7 @@ impl ClusterState {
     /// Starts fetching the messages after a replica's last one, up to `last`.
     pub(crate) fn start_catch_up(
         &mut self,
-        id: u64,
+        id: GroupId,
         last: StreamSequence,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -138,7 +138,7 @@ impl ClusterState {
     /// Starts a catch-up or a repair.
     pub(crate) fn start_fetching(
         &mut self,
-        id: u64,
+        id: GroupId,
         last: StreamSequence,
         repair: Option<Repair>,
         cx: &mut ClusterContext<'_>,
@@ -155,7 +155,7 @@ impl ClusterState {
         self.request_catch_up(id, cx);
     }
 
-    fn report_catch_up(&self, id: u64, cx: &mut ClusterContext<'_>) {
+    fn report_catch_up(&self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.stream_replicas.get(&id) else { return };
         let Some(catch_up) = replica.progress.catch_up.as_ref().filter(|c| c.repair.is_none())
         else {
@@ -170,7 +170,7 @@ impl ClusterState {
 
     /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier request would be
     /// out of order.
-    pub(crate) fn request_catch_up(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn request_catch_up(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.close_inbox(id, cx);
         let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
         let Some(catch_up) = &mut replica.progress.catch_up else { return };
@@ -224,16 +224,16 @@ impl ClusterState {
         catch_up.inbox.push_str("$JSC.R.");
         self.random.append_name(8, &mut catch_up.inbox);
         self.replication.inboxes.insert(catch_up.inbox.clone(), id);
-        cx.out.subscribe(system, ClientId(id), &catch_up.inbox, None, Target::Cluster);
+        cx.out.subscribe(system, id.client(), &catch_up.inbox, None, Target::Cluster);
         // Serializing a plain struct cannot fail.
         let json = serde_json::to_vec(&request).unwrap_or_default();
         let reply = catch_up.inbox.as_bytes();
         let message = Outgoing { reply, ..Outgoing::plain(subject.as_bytes(), &json) };
-        cx.out.send(system, ClientId(id), message);
+        cx.out.send(system, id.client(), message);
     }
 
     /// Ends the current request of a catch-up; the next one follows soon.
-    fn close_inbox(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    fn close_inbox(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let catch_up = self
             .stream_replicas
             .get_mut(&id)
@@ -248,7 +248,7 @@ impl ClusterState {
     }
 
     /// Ends the catch-up of a replica, if it has one.
-    pub(crate) fn end_catch_up(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn end_catch_up(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.close_inbox(id, cx);
         if let Some(replica) = self.stream_replicas.get_mut(&id) {
             replica.progress.catch_up = None;
@@ -282,7 +282,7 @@ impl ClusterState {
     }
 
     /// Stores a bounded batch of the messages that a replica has received.
-    pub(crate) fn store_caught_up(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn store_caught_up(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(local) = self.stream_replicas.get_mut(&id) else { return };
         let Some(catch_up) = &mut local.progress.catch_up else { return };
         let system = &self.settings.system_account;
@@ -346,7 +346,7 @@ impl ClusterState {
             }
             let error = stored.as_ref().err().map(ToString::to_string).unwrap_or_default();
             if !reply.is_empty() {
-                cx.out.send(system, ClientId(id), Outgoing::plain(&reply, error.as_bytes()));
+                cx.out.send(system, id.client(), Outgoing::plain(&reply, error.as_bytes()));
             }
             is_over |= stored.is_err();
             // A message was lost or garbled on the way: the next request brings it.
@@ -425,7 +425,7 @@ impl ClusterState {
         let mut acks = "$JSC.ACK.".to_owned();
         self.random.append_name(8, &mut acks);
         let system = &self.settings.system_account;
-        cx.out.subscribe(system, ClientId(group), &format!("{acks}.*"), None, Target::Cluster);
+        cx.out.subscribe(system, group.client(), &format!("{acks}.*"), None, Target::Cluster);
         let served = CatchupSender {
             group,
             peer: request.peer,
@@ -460,7 +460,7 @@ impl ClusterState {
     }
 
     /// How many sequences a replica on another server still has to fetch from this one.
-    pub(crate) fn catch_up_lag(&self, group: u64, peer: &str) -> Option<u64> {
+    pub(crate) fn catch_up_lag(&self, group: GroupId, peer: &str) -> Option<u64> {
         let mut served = self.replication.served.values();
         let served = served.find(|served| served.group == group && served.peer == peer)?;
         Some(served.last.next().get().saturating_sub(served.next.get()).max(1))
@@ -589,9 +589,10 @@ impl ClusterState {
             }
         }
         let served = self.replication.served.values().map(|served| served.group);
-        let is_led =
-            |id: &u64| self.stream_replicas.get(id).is_some_and(|replica| replica.leads.is_some());
-        let led: Vec<u64> = served.filter(is_led).collect();
+        let is_led = |id: &GroupId| {
+            self.stream_replicas.get(id).is_some_and(|replica| replica.leads.is_some())
+        };
+        let led: Vec<GroupId> = served.filter(is_led).collect();
         let now = cx.time;
         let is_over = |served: &CatchupSender| {
             let is_done = served.next > served.last && served.under_way == 0;

@@ -17,7 +17,7 @@ use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{ClientId, Level, Outgoing};
+use jetstream::shard::{AssetId, ClientId, GroupId, JobId, Level, Outgoing, StreamId};
 use jetstream::store::limits::Limits;
 use jetstream::stream::ReplicaStatus;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -38,28 +38,28 @@ const BEHIND_FOR: Time = Time::from_secs(10);
 #[derive(Default)]
 pub(crate) struct Replication {
     /// Replicas of streams that cannot apply their next entry yet.
-    pub stalled: BTreeSet<u64>,
+    pub stalled: BTreeSet<GroupId>,
     /// Those of them that wait only because a turn was over.
-    pub cut: BTreeSet<u64>,
+    pub cut: BTreeSet<GroupId>,
     /// Streams and consumers, by engine id, whose proposals wait for room in their groups.
-    pub held_back: BTreeSet<u64>,
+    pub held_back: BTreeSet<AssetId>,
     /// Consumers, by engine id, whose acknowledgements wait for more proposals, and until when.
-    pub lingering: BTreeSet<u64>,
+    pub lingering: BTreeSet<AssetId>,
     pub linger_until: Time,
     /// Stream replicas whose review continues in the next turn.
-    pub reviewing: BTreeSet<u64>,
+    pub reviewing: BTreeSet<GroupId>,
     /// Snapshots that wait for the syncs of their streams' stores.
-    pub snapshots: BTreeMap<u64, PendingSnapshot>,
+    pub snapshots: BTreeMap<GroupId, PendingSnapshot>,
     /// Consumers whose snapshots a task decodes, by the mark of the task.
-    pub decoding: BTreeMap<u64, u64>,
+    pub decoding: BTreeMap<JobId, GroupId>,
     /// Replicas that are catching up, by their inboxes.
-    pub inboxes: BTreeMap<String, u64>,
+    pub inboxes: BTreeMap<String, GroupId>,
     /// Catch-ups of other servers' replicas, by the subjects of their acknowledgements.
     pub served: BTreeMap<String, CatchupSender>,
     /// Consumers' groups by name.
-    pub consumer_groups: BTreeMap<String, u64>,
+    pub consumer_groups: BTreeMap<String, GroupId>,
     /// Consumers whose followers are to be told of new pull requests, and when.
-    pub new_requests: BTreeSet<u64>,
+    pub new_requests: BTreeSet<GroupId>,
     pub requests_due: Time,
     pub repairs: RepairCounts,
     pub scrub: ScrubCursor,
@@ -68,12 +68,12 @@ pub(crate) struct Replication {
     trusts_assignments: bool,
     check_due: Time,
     /// Replicas that were busy or troubled at the last check.
-    watched: BTreeSet<u64>,
+    watched: BTreeSet<GroupId>,
     /// Those of them that the current check has not reached yet.
-    unwatched: BTreeSet<u64>,
+    unwatched: BTreeSet<GroupId>,
     sweep_due: Time,
     /// Replicas that the current sweep has not reached yet.
-    unswept: VecDeque<u64>,
+    unswept: VecDeque<GroupId>,
     /// Counts the sweeps, to spread the snapshots of idle groups over them.
     sweeps: u64,
 }
@@ -156,7 +156,7 @@ impl ClusterState {
     }
 
     /// The groups of all streams and consumers.
-    pub(crate) fn replica_groups(&self) -> Vec<u64> {
+    pub(crate) fn replica_groups(&self) -> Vec<GroupId> {
         self.stream_replicas.keys().chain(self.consumers.keys()).copied().collect()
     }
 
@@ -175,13 +175,13 @@ impl ClusterState {
             let Some(id) = self.replication.unswept.pop_front() else { return };
             self.choose_traffic_account(id, cx);
             self.watch(id, cx);
-            if self.replication.sweeps.wrapping_add(id).is_multiple_of(period.max(1)) {
+            if self.replication.sweeps.wrapping_add(id.get()).is_multiple_of(period.max(1)) {
                 self.compact(id, cx);
             }
         }
     }
 
-    fn watch(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    fn watch(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let is_well = if self.stream_replicas.contains_key(&id) {
             self.watch_stream(id, cx)
         } else {
@@ -199,7 +199,7 @@ impl ClusterState {
     }
 
     /// Returns whether the replica is complete and up to date.
-    fn watch_stream(&mut self, id: u64, cx: &mut ClusterContext<'_>) -> bool {
+    fn watch_stream(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
         let Some(replica) = self.stream_replicas.get_mut(&id) else { return true };
         let Some(stream) = cx.engine.stream(replica.stream) else { return false };
         // A snapshot replaces the message that did not fit, and may remove others.
@@ -231,7 +231,7 @@ impl ClusterState {
     }
 
     /// Brings the limits in force in line with the configuration, where no client's update does.
-    pub(crate) fn follow_limits(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn follow_limits(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.stream_replicas.get(&id) else { return };
         let Some(stream) = cx.engine.stream(replica.stream) else { return };
         if replica.leads.is_some() {
@@ -266,7 +266,7 @@ impl ClusterState {
     }
 
     /// Whether a group's leader is reachable, and lacks the subscriptions of our servers.
-    fn is_led_by_reference(&self, id: u64, cx: &ClusterContext<'_>) -> bool {
+    fn is_led_by_reference(&self, id: GroupId, cx: &ClusterContext<'_>) -> bool {
         self.groups.raft(id).and_then(Raft::leader_inbox).is_some_and(|(leader, inbox)| {
             !self.has_extensions(leader, cx)
                 && cx.out.has_interest(self.groups.traffic_account(id), &inbox.0)
@@ -279,7 +279,7 @@ impl ClusterState {
     }
 
     /// Returns whether the replica follows, or leads and is able to.
-    fn watch_consumer(&mut self, id: u64, cx: &mut ClusterContext<'_>) -> bool {
+    fn watch_consumer(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
         let is_elected = self.groups.raft(id).is_some_and(|raft| raft.state() == State::Leader);
         if !is_elected {
             return true;
@@ -288,7 +288,7 @@ impl ClusterState {
         let Some(replica) = self.consumers.get(&id) else { return true };
         let stream = cx.engine.stream_of_consumer(replica.consumer);
         let stream =
-            stream.and_then(|stream| self.stream_replicas.get(self.groups_of.get(&stream)?));
+            stream.and_then(|stream| self.stream_replicas.get(self.groups_of.get(&stream.into())?));
         let is_behind = stream.is_some_and(|stream| {
             let current_at = stream.progress.current_at.unwrap_or_default().max(replica.elected_at);
             let has_leader = stream.leader.is_some_and(|leader| leader != self.own);
@@ -305,7 +305,7 @@ impl ClusterState {
 
     /// Steps down in favour of a member that has this server's whole log, once there is one. The choice is random,
     /// because that member may be unable to serve too.
-    fn pass_leadership_on(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    fn pass_leadership_on(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(raft) = self.groups.raft(id).filter(|raft| raft.state() == State::Leader) else {
             return;
         };
@@ -324,7 +324,7 @@ impl ClusterState {
     /// has gathered.
     pub(crate) fn hand_over(
         &mut self,
-        id: u64,
+        id: GroupId,
         successor: Option<PeerId>,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -335,7 +335,7 @@ impl ClusterState {
     }
 
     /// Steps down at once, if this server leads a group.
-    pub(crate) fn give_up_leadership(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn give_up_leadership(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.groups.step_down(id, None, cx.time, cx.out);
     }
 
@@ -352,7 +352,7 @@ impl ClusterState {
         if std::mem::replace(&mut self.replication.trusts_assignments, trusts) == trusts {
             return;
         }
-        let has_retention = |stream: u64| {
+        let has_retention = |stream: StreamId| {
             let stream = cx.engine.stream(stream);
             stream.is_some_and(|stream| stream.config().retention != RetentionPolicy::Limits)
         };
@@ -364,7 +364,7 @@ impl ClusterState {
     }
 
     /// Whether a replica of a stream leads, or has applied all that its leader has committed.
-    pub(crate) fn is_up_to_date(&self, id: u64, now: Time) -> bool {
+    pub(crate) fn is_up_to_date(&self, id: GroupId, now: Time) -> bool {
         self.groups.raft(id).is_some_and(|raft| match raft.state() {
             State::Leader => {
                 self.stream_replicas.get(&id).is_some_and(|replica| replica.leads.is_some())
@@ -374,7 +374,7 @@ impl ClusterState {
     }
 
     /// Tells a stream replica whether it is consistent, is current, and knows all its consumers.
-    pub(crate) fn update_replica_status(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn update_replica_status(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let is_up_to_date = self.is_up_to_date(id, cx.time);
         let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
         let Some(stream) = cx.engine.stream(replica.stream) else { return };

@@ -8,7 +8,7 @@ use crate::raft::types::Index;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::config::StorageType;
-use jetstream::shard::Level;
+use jetstream::shard::{GroupId, Level};
 
 /// When snapshots replace logs.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct PendingSnapshot {
 
 impl ClusterState {
     /// Takes a snapshot of a stream or consumer if its log is long.
-    pub(crate) fn compact_if_long(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn compact_if_long(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let limits = self.settings.compaction;
         let is_long = if let Some(replica) = self.stream_replicas.get(&id) {
             let stream = cx.engine.stream(replica.stream);
@@ -69,7 +69,7 @@ impl ClusterState {
     }
 
     /// Takes a snapshot of a stream or consumer, if its log has entries and all of them are applied.
-    pub(crate) fn compact(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn compact(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some((index, _)) = self.groups.compactable(id) else { return };
         if let Some(replica) = self.consumers.get_mut(&id) {
             if replica.failure.is_some() || replica.encoding.is_some() || replica.decoding.is_some()
@@ -119,7 +119,7 @@ impl ClusterState {
 
     pub(crate) fn install_snapshot(
         &mut self,
-        id: u64,
+        id: GroupId,
         index: Index,
         state: Bytes,
         cx: &mut ClusterContext<'_>,

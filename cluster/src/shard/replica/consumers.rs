@@ -12,7 +12,7 @@ use crate::shard::groups::GroupEvent;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::consumer::ConsumerOp;
-use jetstream::shard::{DecodedState, Level, TaskEvent};
+use jetstream::shard::{ConsumerId, DecodedState, GroupId, JobId, Level, TaskEvent};
 use jetstream::stream::Stream;
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 /// This server's replica of a consumer, keyed by group id.
 pub(crate) struct ConsumerReplica {
     /// The consumer's id in the engine.
-    pub consumer: u64,
+    pub consumer: ConsumerId,
     pub account: String,
     label: String,
     /// The name of its group.
@@ -45,19 +45,19 @@ pub(crate) struct ConsumerReplica {
     /// The last entry in the snapshot that a task encodes.
     pub encoding: Option<Index>,
     /// The mark of the task that decodes a snapshot. Later entries wait for it.
-    pub decoding: Option<u64>,
+    pub decoding: Option<JobId>,
 }
 
 impl ClusterState {
     /// Joins a consumer's group, or updates the group's assigned peers.
     pub(crate) fn follow_consumer_group(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         assignment: &ConsumerAssignment,
         cx: &mut ClusterContext<'_>,
     ) {
         let (group, time) = (&assignment.group, cx.time);
-        if let Some(known) = self.groups_of.get(&id).copied() {
+        if let Some(known) = self.groups_of.get(&id.into()).copied() {
             let peers = group.peers.clone();
             self.groups.call(known, time, cx.out, |raft, effects| {
                 raft.assign(peers, time, effects);
@@ -68,7 +68,7 @@ impl ClusterState {
         let labels =
             [("type", "consumer"), ("account", account), ("stream", stream), ("consumer", name)];
         let number = self.open_group(group, &labels, cx);
-        self.groups_of.insert(id, number);
+        self.groups_of.insert(id.into(), number);
         let replica = ConsumerReplica {
             consumer: id,
             account: account.to_owned(),
@@ -90,8 +90,8 @@ impl ClusterState {
     }
 
     /// Leaves a consumer's group and removes its log.
-    pub(crate) fn leave_consumer_group(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
-        let Some(number) = self.groups_of.remove(&id) else { return };
+    pub(crate) fn leave_consumer_group(&mut self, id: ConsumerId, cx: &mut ClusterContext<'_>) {
+        let Some(number) = self.groups_of.remove(&id.into()) else { return };
         if let Some(replica) = self.consumers.remove(&number) {
             self.replication.consumer_groups.remove(&replica.group);
             self.close_group(number, &replica.group, cx);
@@ -100,7 +100,7 @@ impl ClusterState {
 
     pub(crate) fn on_consumer_event(
         &mut self,
-        number: u64,
+        number: GroupId,
         events: GroupEvent,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -139,7 +139,7 @@ impl ClusterState {
 
     /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats a missing message as
     /// deleted.
-    pub(crate) fn start_delivering(&mut self, number: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn start_delivering(&mut self, number: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.consumers.get_mut(&number) else { return };
         let id = replica.consumer;
         let Some(stream) = cx.engine.stream_of_consumer(id) else { return };
@@ -170,12 +170,12 @@ impl ClusterState {
     /// Returns whether the snapshot is restored; a large one is when a task has decoded it.
     fn restore_consumer(
         &mut self,
-        number: u64,
+        number: GroupId,
         state: &Bytes,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let Some(replica) = self.consumers.get_mut(&number) else { return true };
-        let mark = cx.engine.next_id();
+        let mark = cx.engine.next_id(JobId::new);
         if cx.engine.spawn_state_decoding(replica.consumer, mark, state) {
             replica.decoding = Some(mark);
             self.replication.decoding.insert(mark, number);
@@ -209,17 +209,17 @@ impl ClusterState {
                     }
                 }
                 TaskEvent::NotLed(id, error) => {
-                    if let Some(number) = self.groups_of.get(&id).copied() {
+                    if let Some(number) = self.groups_of.get(&id.into()).copied() {
                         self.fail_consumer(number, error.to_string(), cx);
                     }
                 }
                 TaskEvent::Saved(number, is_saved) => self.end_preparing(number, is_saved, cx.time),
-                TaskEvent::Ready(account, stream) => self.retry_stream(&account, &stream, cx),
+                TaskEvent::Ready(key) => self.retry_stream(&key.account, &key.name, cx),
             }
         }
     }
 
-    fn adopt_state(&mut self, number: u64, state: DecodedState, cx: &mut ClusterContext<'_>) {
+    fn adopt_state(&mut self, number: GroupId, state: DecodedState, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.consumers.get_mut(&number) else { return };
         replica.decoding = None;
         if let Err(error) = cx.engine.restore_consumer_state(replica.consumer, state, cx.now) {
@@ -227,7 +227,7 @@ impl ClusterState {
         }
     }
 
-    fn fail_consumer(&mut self, number: u64, error: String, cx: &mut ClusterContext<'_>) {
+    fn fail_consumer(&mut self, number: GroupId, error: String, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.consumers.get_mut(&number) else { return };
         let text = format!("JetStream consumer {} critical write error: {error}", replica.label);
         cx.out.log(Level::Error, &text);
@@ -238,7 +238,7 @@ impl ClusterState {
     /// Applies an entry to a consumer. False if a task finishes that.
     pub(crate) fn apply_to_consumer(
         &mut self,
-        number: u64,
+        number: GroupId,
         record: &Arc<Record>,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -286,7 +286,7 @@ impl ClusterState {
     }
 
     /// Asks the meta leader to delete an inactive consumer.
-    pub(crate) fn delete_unused(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn delete_unused(&mut self, id: ConsumerId, cx: &mut ClusterContext<'_>) {
         self.unused.remove(&id);
         let Some((account, stream, name)) = cx.engine.place_of_consumer(id) else { return };
         let found = self.meta.assignments().consumer(&account, &stream, &name);
@@ -299,7 +299,7 @@ impl ClusterState {
 
     pub(crate) fn tick_unused(&mut self, cx: &mut ClusterContext<'_>) {
         let due = self.unused.iter().filter(|(_, at)| **at <= cx.time);
-        let due: Vec<u64> = due.map(|(id, _)| *id).collect();
+        let due: Vec<ConsumerId> = due.map(|(id, _)| *id).collect();
         due.into_iter().for_each(|id| self.delete_unused(id, cx));
     }
 }

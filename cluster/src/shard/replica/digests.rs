@@ -11,6 +11,7 @@ use crate::entries::stream::Marker;
 use crate::raft::Time;
 use crate::shard::Scrub;
 use jetstream::headers;
+use jetstream::shard::GroupId;
 use jetstream::store::Store;
 use jetstream::store::filter::SubjectFilter;
 use jetstream::stream::Stream;
@@ -119,7 +120,7 @@ impl ReplicaDigest {
 /// A shard's pass over the streams that it leads. At most one part is under way.
 #[derive(Default)]
 pub(crate) struct DigestPass {
-    group: u64,
+    group: GroupId,
     /// The group's next sequence, and its last one when the pass reached it.
     range: Option<(StreamSequence, StreamSequence)>,
     /// The id of the part under way, and when it was proposed.
@@ -129,7 +130,7 @@ pub(crate) struct DigestPass {
 
 impl DigestPass {
     /// The lowest group that the pass has not finished, if a step is due.
-    pub fn due_group(&self, pace: Scrub, now: Time) -> Option<u64> {
+    pub fn due_group(&self, pace: Scrub, now: Time) -> Option<GroupId> {
         (self.due.unwrap_or(pace.first_after) <= now).then_some(self.group)
     }
 
@@ -139,14 +140,14 @@ impl DigestPass {
     }
 
     /// Whether the next step for `group` is [`DigestPass::end_part`].
-    pub fn is_waiting_for(&self, group: u64) -> bool {
+    pub fn is_waiting_for(&self, group: GroupId) -> bool {
         self.group == group && self.pending.is_some()
     }
 
     /// Returns the marker that begins the next step of a stream. `id` must be random.
     pub fn begin_part(
         &mut self,
-        group: u64,
+        group: GroupId,
         stream: &Stream,
         id: u64,
         time: Time,
@@ -177,7 +178,9 @@ impl DigestPass {
         self.pending = None;
         let rest = digest.zip(self.range).map(|(digest, (_, end))| (digest.last.next(), end));
         self.range = rest.filter(|(next, end)| next <= end);
-        self.group += u64::from(self.range.is_none());
+        if self.range.is_none() {
+            self.group = self.group.next();
+        }
         let digest = digest?;
         self.due = Some(began + Time::from_millis(digest.bytes * 1_000 / bytes_per_second.max(1)));
         Some(Marker::Compare { id, hash: digest.hash? })

@@ -17,7 +17,7 @@ use jetstream::api::responses::{Purged, Success};
 use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::consumer::ConsumerOp;
-use jetstream::shard::{Incoming, Level};
+use jetstream::shard::{AssetId, ConsumerId, GroupId, Incoming, Level, StreamId};
 use jetstream::store;
 use jetstream::store::error::StoreError;
 use jetstream::store::file::record::MAX_SEQUENCE;
@@ -47,22 +47,25 @@ impl ClusterState {
         }
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
-            if cx.engine.take_new_requests(asset) {
+            if asset.consumer().is_some_and(|it| cx.engine.take_new_requests(it)) {
                 self.record_new_requests(id, cx);
             }
-            let bytes = cx.engine.stream(asset).and_then(Stream::proposed_bytes).unwrap_or(0);
+            let bytes =
+                asset.stream().and_then(|it| cx.engine.stream(it)?.proposed_bytes()).unwrap_or(0);
             let is_busy = self.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
             if (is_busy && bytes < FULL_ENTRY_BYTES) || self.groups.is_congested(id) {
                 self.replication.held_back.insert(asset);
-            } else if !self.consumers.contains_key(&id) {
-                self.propose_for_stream(id, asset, None, cx);
-            } else if may_linger && cx.engine.proposals_can_wait(asset) {
-                if self.replication.lingering.is_empty() {
-                    self.replication.linger_until = cx.time + LINGER;
+                continue;
+            }
+            match asset {
+                AssetId::Stream(stream) => self.propose_for_stream(id, stream, None, cx),
+                AssetId::Consumer(it) if may_linger && cx.engine.proposals_can_wait(it) => {
+                    if self.replication.lingering.is_empty() {
+                        self.replication.linger_until = cx.time + LINGER;
+                    }
+                    self.replication.lingering.insert(asset);
                 }
-                self.replication.lingering.insert(asset);
-            } else {
-                self.propose_for_consumer(id, asset, cx);
+                AssetId::Consumer(consumer) => self.propose_for_consumer(id, consumer, cx),
             }
         }
     }
@@ -70,11 +73,11 @@ impl ClusterState {
     /// Proposes all operations that a consumer has gathered.
     pub(crate) fn propose_for_consumer(
         &mut self,
-        id: u64,
-        asset: u64,
+        id: GroupId,
+        asset: ConsumerId,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.replication.lingering.remove(&asset);
+        self.replication.lingering.remove(&asset.into());
         let ops = cx.engine.take_consumer_proposals(asset);
         self.propose_all(id, consumer::encode_all(&ops), cx);
     }
@@ -82,8 +85,8 @@ impl ClusterState {
     /// Proposes all changes that a stream has gathered, and then `last`.
     pub(crate) fn propose_for_stream(
         &mut self,
-        id: u64,
-        stream: u64,
+        id: GroupId,
+        stream: StreamId,
         last: Option<StreamOp>,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -103,7 +106,7 @@ impl ClusterState {
         }
     }
 
-    fn propose_all(&mut self, id: u64, entries: Vec<Bytes>, cx: &mut ClusterContext<'_>) {
+    fn propose_all(&mut self, id: GroupId, entries: Vec<Bytes>, cx: &mut ClusterContext<'_>) {
         let of_stream = self.stream_replicas.get(&id).and_then(|replica| replica.leads);
         let term = of_stream.or_else(|| self.consumers.get(&id)?.leads);
         if let Some(term) = term.filter(|_| !entries.is_empty()) {
@@ -118,7 +121,7 @@ impl ClusterState {
     /// are in flight, so only it may propose those.
     pub(crate) fn refuses_forwarded(
         &self,
-        id: u64,
+        id: GroupId,
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -152,7 +155,7 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let Some(id) = cx.engine.hosted(&request.account, stream) else { return false };
-        let Some(group) = self.groups_of.get(&id).copied() else { return false };
+        let Some(group) = self.groups_of.get(&id.into()).copied() else { return false };
         let requested = || ClientRequest {
             client: request.client.clone(),
             stream: stream.to_owned(),
@@ -185,7 +188,7 @@ impl ClusterState {
 }
 
 fn purge_of(
-    id: u64,
+    id: StreamId,
     requested: ClientRequest,
     request: &Request<'_>,
     cx: &mut ClusterContext<'_>,
@@ -213,7 +216,7 @@ fn purge_of(
 }
 
 fn delete_of(
-    id: u64,
+    id: StreamId,
     requested: ClientRequest,
     request: &Request<'_>,
     cx: &mut ClusterContext<'_>,

@@ -13,7 +13,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
-use jetstream::shard::{ClientId, Outgoing};
+use jetstream::shard::{GroupId, Outgoing};
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
@@ -29,7 +29,7 @@ pub(crate) fn subject(peer: PeerId) -> String {
 
 impl ClusterState {
     /// Records that a consumer led by this server has received a pull request.
-    pub(crate) fn record_new_requests(&mut self, id: u64, cx: &ClusterContext<'_>) {
+    pub(crate) fn record_new_requests(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
         if self.replication.new_requests.is_empty() {
             self.replication.requests_due = cx.time + INTERVAL;
         }
@@ -53,7 +53,7 @@ impl ClusterState {
             for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
                 let subject = subject(*peer);
                 let message = Outgoing::plain(subject.as_bytes(), &list);
-                cx.out.send(&self.settings.system_account, ClientId(id), message);
+                cx.out.send(&self.settings.system_account, id.client(), message);
             }
         }
     }

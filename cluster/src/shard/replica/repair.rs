@@ -13,7 +13,7 @@ use crate::raft::types::PeerId;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::config::StorageType;
-use jetstream::shard::{ClientId, Level, Outgoing};
+use jetstream::shard::{ClientId, GroupId, Level, Outgoing, StreamId};
 use jetstream::stream::{Repairs, Stream};
 use jetstream::types::StreamSequence;
 use serde_json::json;
@@ -79,7 +79,7 @@ impl RepairCounts {
 /// The scrub's position.
 #[derive(Default)]
 pub(crate) struct ScrubCursor {
-    group: u64,
+    group: GroupId,
     next: StreamSequence,
     /// When the next block is read; unset before the first pass.
     due: Option<Time>,
@@ -151,7 +151,7 @@ impl Repair {
 
 impl ClusterState {
     /// Starts the repair of a replica that has lost messages.
-    pub(crate) fn repair_if_damaged(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn repair_if_damaged(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.stream_replicas.get(&id) else { return };
         let progress = &replica.progress;
         if replica.failure.is_some() || progress.catch_up.is_some() || progress.snapshot.is_some() {
@@ -181,7 +181,12 @@ impl ClusterState {
     }
 
     /// Logs, counts and announces a finished repair.
-    pub(crate) fn report_repair(&mut self, id: u64, repair: &Repair, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn report_repair(
+        &mut self,
+        id: GroupId,
+        repair: &Repair,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let Some(replica) = self.stream_replicas.get(&id) else { return };
         let (label, Repair { restored, unrecoverable, .. }) = (replica.label(), repair);
         let text = format!("JetStream stream {label} is repaired: {restored} messages restored");
@@ -223,7 +228,7 @@ impl ClusterState {
     /// Compares a follower's digest with its leader's; logs, counts and announces a difference.
     pub(crate) fn compare_digest(
         &mut self,
-        id: u64,
+        id: GroupId,
         part: u64,
         hash: u64,
         cx: &mut ClusterContext<'_>,
@@ -252,7 +257,7 @@ impl ClusterState {
     /// Publishes an advisory of our own in the stream's account and in the system account.
     fn advise_repair(
         &mut self,
-        id: u64,
+        id: GroupId,
         kind: &str,
         mut advisory: serde_json::Value,
         cx: &mut ClusterContext<'_>,
@@ -285,7 +290,7 @@ impl ClusterState {
         if cx.time < *cursor.due.get_or_insert(settings.first_after) {
             return;
         }
-        let is_on_disk = |stream: u64| {
+        let is_on_disk = |stream: StreamId| {
             cx.engine
                 .stream(stream)
                 .is_some_and(|stream| stream.config().storage == StorageType::File)
@@ -327,6 +332,6 @@ impl ClusterState {
                 cx.out.log(Level::Warn, &text);
             }
         }
-        (cursor.group, cursor.next) = (cursor.group + 1, StreamSequence::ZERO);
+        (cursor.group, cursor.next) = (cursor.group.next(), StreamSequence::ZERO);
     }
 }

@@ -13,14 +13,14 @@ use crate::shard::groups::GroupEvent;
 use crate::shard::groups::job::Opening;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::metadata::Metadata;
-use jetstream::shard::Level;
+use jetstream::shard::{GroupId, Level, StreamId};
 use std::path::PathBuf;
 use xxhash_rust::xxh64::xxh64;
 
 /// This server's replica of a stream, keyed by group id.
 pub(crate) struct StreamReplica {
     /// The stream's id in the engine.
-    pub stream: u64,
+    pub stream: StreamId,
     pub account: String,
     pub name: String,
     /// The name of its group.
@@ -48,8 +48,8 @@ impl ClusterState {
         group: &Group,
         labels: &[(&str, &str)],
         cx: &mut ClusterContext<'_>,
-    ) -> u64 {
-        let id = cx.engine.next_id();
+    ) -> GroupId {
+        let id = cx.engine.next_id(GroupId::new);
         let mut metadata = Metadata::default();
         for (key, value) in labels {
             metadata.insert(key, value);
@@ -86,7 +86,7 @@ impl ClusterState {
     }
 
     /// Leaves a group, and removes its log.
-    pub(crate) fn close_group(&mut self, id: u64, group: &str, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn close_group(&mut self, id: GroupId, group: &str, cx: &mut ClusterContext<'_>) {
         let dir = self.group_dir(group, cx);
         self.groups.leave(id, cx.engine.disk().clone(), dir, cx.out);
     }
@@ -94,7 +94,7 @@ impl ClusterState {
     /// Joins a stream's group.
     pub(crate) fn join_group(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         assignment: &StreamAssignment,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -102,7 +102,7 @@ impl ClusterState {
         let (account, name) = (assignment.account().to_owned(), assignment.name().to_owned());
         let labels = [("type", "stream"), ("account", &*account), ("stream", &*name)];
         let id = self.open_group(group, &labels, cx);
-        self.groups_of.insert(stream, id);
+        self.groups_of.insert(stream.into(), id);
         let replica = StreamReplica {
             stream,
             account,
@@ -119,8 +119,8 @@ impl ClusterState {
     }
 
     /// Leaves a stream's group and removes its log.
-    pub(crate) fn leave_group(&mut self, stream: u64, cx: &mut ClusterContext<'_>) {
-        let Some(group) = self.groups_of.remove(&stream) else { return };
+    pub(crate) fn leave_group(&mut self, stream: StreamId, cx: &mut ClusterContext<'_>) {
+        let Some(group) = self.groups_of.remove(&stream.into()) else { return };
         self.end_catch_up(group, cx);
         if let Some(replica) = self.stream_replicas.remove(&group) {
             cx.out.unsubscribe(
@@ -136,11 +136,13 @@ impl ClusterState {
     /// Updates the assigned peers of a local stream's group.
     pub(crate) fn follow_group(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         assignment: &StreamAssignment,
         cx: &mut ClusterContext<'_>,
     ) {
-        let (Some(group), time) = (self.groups_of.get(&stream).copied(), cx.time) else { return };
+        let (Some(group), time) = (self.groups_of.get(&stream.into()).copied(), cx.time) else {
+            return;
+        };
         let peers = assignment.group.peers.clone();
         self.groups.call(group, time, cx.out, |raft, effects| raft.assign(peers, time, effects));
         self.follow_limits(group, cx);
@@ -148,7 +150,7 @@ impl ClusterState {
 
     pub(crate) fn on_stream_event(
         &mut self,
-        id: u64,
+        id: GroupId,
         events: GroupEvent,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -175,7 +177,7 @@ impl ClusterState {
                 replica.progress.elected_at = cx.time;
                 let sync = replica.sync.clone();
                 self.start_leading_stream(id, term, cx);
-                let client = jetstream::shard::ClientId(id);
+                let client = id.client();
                 let target = jetstream::shard::Target::Cluster;
                 cx.out.subscribe(&system, client, &sync, None, target);
                 let text = format!("JetStream cluster new stream leader for {label}");
@@ -205,7 +207,7 @@ impl ClusterState {
 
     /// Starts serving publishers. If the store has messages that the log does not account for (the stream was
     /// unreplicated, or restored), a snapshot in the log tells the followers to fetch them.
-    fn start_leading_stream(&mut self, id: u64, term: Term, cx: &mut ClusterContext<'_>) {
+    fn start_leading_stream(&mut self, id: GroupId, term: Term, cx: &mut ClusterContext<'_>) {
         let Some(stream) = self.stream_replicas.get(&id).map(|local| local.stream) else { return };
         let with_sources = cx.engine.settings().snapshot_sources;
         let ahead = cx.engine.replica(stream).filter(|replica| replica.is_ahead_of_log());

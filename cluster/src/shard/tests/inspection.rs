@@ -8,6 +8,7 @@ use crate::meta::nodes::peer_id;
 use crate::shard::ClusterState;
 use crate::shard::control::asset;
 use jetstream::disk::Disk;
+use jetstream::shard::GroupId;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -117,7 +118,7 @@ impl TestCluster {
     }
 
     /// The number of an asset's RAFT group on a server.
-    pub fn group_id(&self, server: usize, name: &str) -> Option<u64> {
+    pub fn group_id(&self, server: usize, name: &str) -> Option<GroupId> {
         let (member, (stream, consumer)) =
             (&self.shards(server)[self.shard_of(server, name)], names(name));
         let cluster = member.cluster.as_deref()?;

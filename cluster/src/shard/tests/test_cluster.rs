@@ -14,7 +14,7 @@ use bytes::Bytes;
 use jetstream::disk::{Disk, SimDisk};
 use jetstream::shard::{
     AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Requester,
-    Shard, Target,
+    Shard, Target, Watcher,
 };
 use jetstream::store::RandomSource;
 use jetstream::util::random::Random;
@@ -87,7 +87,7 @@ struct Router {
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
-    watched: BTreeMap<(usize, usize, u64), (String, String, bool)>,
+    watched: BTreeMap<(usize, usize, Watcher), (String, String, bool)>,
     log: Vec<String>,
     cx: usize,
     /// Servers that nobody reaches.
@@ -248,7 +248,7 @@ impl Host for Port<'_> {
         self.router.subscriptions.retain(|s| s.server != server || !s.to.is(shard, target));
     }
 
-    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool {
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: Watcher) -> bool {
         self.router.watched.remove(&(self.server, self.shard, id));
         let Some(Delivery { subject, .. }) = delivery else { return false };
         let known = self.has_interest(account, subject.as_bytes());

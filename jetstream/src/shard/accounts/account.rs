@@ -11,7 +11,7 @@ use crate::shard::assets::offline::OfflineStream;
 use crate::shard::catalog::AccountCounters;
 use crate::shard::catalog::validate::CatalogView;
 use crate::shard::recovery::Recovery;
-use crate::shard::{ClientId, Commit, Host, Level, Shard, Target};
+use crate::shard::{ClientId, Commit, Host, Level, Shard, StreamId, Target};
 use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub(crate) struct Account {
     pub owns_cluster_traffic: bool,
     /// The engine is subscribed to the API in this account.
     pub has_api: bool,
-    pub streams: BTreeMap<String, u64>,
+    pub streams: BTreeMap<String, StreamId>,
     /// Streams that are stored but cannot run.
     pub offline: BTreeMap<String, OfflineStream>,
     pub usage: Arc<AccountUsage>,

@@ -2,7 +2,7 @@
 
 use super::account::{AccountSpec, api_subject};
 use crate::api::error::ApiError;
-use crate::shard::{Closing, Host, OpenedAccount, Shard, Target};
+use crate::shard::{Closing, Host, OpenedAccount, Shard, StreamKey, Target};
 use crate::util::time::Timestamp;
 
 impl Shard {
@@ -114,7 +114,7 @@ impl Shard {
         let mut closing = Closing::default();
         let unfinished = self.being_created(name).next().cloned();
         if let Some(stream) = unfinished {
-            self.end_creation((name.to_owned(), stream), now, out);
+            self.end_creation(StreamKey::new(name, &stream), now, out);
             return Some(closing);
         }
         while let Some(&stream) = self.accounts.get(name)?.streams.values().next() {

@@ -18,7 +18,7 @@ use crate::shard::accounts::account::StreamSums;
 use crate::shard::assets::offline::{Listed, MixedPage};
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::recovery::paths;
-use crate::shard::{Host, Level, Shard};
+use crate::shard::{Host, Level, Shard, StreamKey};
 use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -252,7 +252,7 @@ impl Shard {
                 out,
             );
         };
-        self.end_creation((purge.account.clone(), name.clone()), now, out);
+        self.end_creation(StreamKey::new(&purge.account, &name), now, out);
         let (id, offline) =
             (self.stream_id(&purge.account, &name), self.delete_offline(&purge.account, &name));
         let next = move |engine: &mut Shard, deleted: ApiResult<_>, _, _: &mut dyn Host| {

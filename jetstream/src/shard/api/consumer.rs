@@ -10,13 +10,11 @@ use crate::api::responses::{EmptyBody, Paused, Success};
 use crate::api::shapes;
 use crate::api::subjects::ConsumerCall;
 use crate::config::ConsumerConfig;
-use crate::consumer::ConsumerInfo;
-use crate::consumer::Counted;
 use crate::consumer::config::request;
 use crate::consumer::config::validate::is_valid_group;
 use crate::consumer::reset::sequence_of;
+use crate::consumer::{ConsumerInfo, Counted};
 use crate::headers;
-use crate::shard::Incoming;
 use crate::shard::assets::assignments::not_created;
 use crate::shard::assets::consumers::ConsumerPlan;
 use crate::shard::commit::pending_replies::SyncTarget;
@@ -24,7 +22,7 @@ use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::Continuation;
 use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::scheduler::store_queue::size;
-use crate::shard::{Commit, Host, Level, Shard};
+use crate::shard::{Commit, ConsumerId, Host, Incoming, Level, Shard, StreamId};
 use crate::store::Store;
 use crate::util::time::{DateTime, Timestamp};
 
@@ -35,7 +33,7 @@ impl Shard {
         request: &Request<'_>,
         stream: &str,
         consumer: &str,
-    ) -> Result<u64, ApiError> {
+    ) -> Result<ConsumerId, ApiError> {
         let stream = self.find_stream(request, stream)?;
         let found = self.streams.get(&stream).and_then(|entry| entry.consumer_ids.get(consumer));
         found.copied().ok_or_else(|| ErrorKind::ConsumerNotFound.into())
@@ -80,7 +78,7 @@ impl Shard {
     fn create_planned(
         &mut self,
         request: &Request<'_>,
-        stream: u64,
+        stream: StreamId,
         config: ConsumerConfig,
         requested: CreateConsumerRequest,
         identity: Option<String>,
@@ -133,7 +131,7 @@ impl Shard {
     fn update_planned(
         &mut self,
         request: &Request<'_>,
-        (stream, id): (u64, u64),
+        (stream, id): (StreamId, ConsumerId),
         config: ConsumerConfig,
         action: ConsumerAction,
         identity: Option<String>,
@@ -173,8 +171,8 @@ impl Shard {
     fn consumer_response(
         &mut self,
         request: &Request<'_>,
-        id: ApiResult<u64>,
-        awaited: fn(u64) -> SyncTarget,
+        id: ApiResult<ConsumerId>,
+        awaited: fn(ConsumerId) -> SyncTarget,
         identity: Option<String>,
         now: Timestamp,
         out: &mut dyn Host,
@@ -193,7 +191,7 @@ impl Shard {
     /// Runs `change` while a consumer has a count that was made for it, which is valid only that long.
     fn with_count<R>(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         counted: Option<Counted>,
         change: impl FnOnce(&mut Shard) -> R,
     ) -> R {
@@ -211,7 +209,7 @@ impl Shard {
     /// Resets a consumer. A job counts its pending messages first, if that takes long.
     pub(crate) fn reset_request(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         message: Incoming,
         account: &str,
         now: Timestamp,
@@ -255,7 +253,7 @@ impl Shard {
     fn check_identity(
         &self,
         request: &Request<'_>,
-        stream: u64,
+        stream: StreamId,
         config: &ConsumerConfig,
     ) -> ApiResult<Option<String>> {
         let entry = self.streams.get(&stream).filter(|_| config.is_internal());

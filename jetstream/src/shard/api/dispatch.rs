@@ -6,17 +6,16 @@
 
 use crate::api::decode::{Object, decode, looks_like_json};
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level;
 use crate::api::limits::check_request_size;
 use crate::api::responses::{EmptyBody, Response};
-use crate::api::shapes;
 use crate::api::subjects::{Call, is_direct, is_for_cluster};
+use crate::api::{level, shapes};
 use crate::headers;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::job::{Continuation, JobClass};
 use crate::shard::scheduler::store_jobs::{Cost, Moment};
 use crate::shard::scheduler::store_queue::{Input, size};
-use crate::shard::{ClientId, Host, Incoming, Outgoing, Shard, Target};
+use crate::shard::{ClientId, Host, Incoming, Outgoing, Shard, StreamId, Target};
 use crate::store::Store;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
@@ -321,7 +320,7 @@ impl Shard {
     pub(crate) fn serve_on_store<T: Send + 'static>(
         &mut self,
         request: &Request<'_>,
-        id: u64,
+        id: StreamId,
         cost: Cost,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
         finish: impl FnOnce(

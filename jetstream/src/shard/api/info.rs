@@ -4,7 +4,7 @@ use crate::api::level;
 use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
 use crate::config::{Placement, RetentionPolicy};
 use crate::consumer::ConsumerInfo;
-use crate::shard::{Host, Shard};
+use crate::shard::{ConsumerId, Host, Shard, StreamId};
 use crate::store::Store;
 use crate::store::filter::SubjectFilter;
 use crate::stream::sourcing::StreamSourceInfo;
@@ -42,14 +42,14 @@ pub struct StreamView {
 
 impl Shard {
     /// Sets what the next infos of a stream show of the cluster.
-    pub fn show_stream(&mut self, id: u64, view: StreamView) {
+    pub fn show_stream(&mut self, id: StreamId, view: StreamView) {
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.cluster = Some(Box::new(view));
         }
     }
 
     /// Sets what the next infos of a consumer show of the cluster.
-    pub fn show_consumer(&mut self, id: u64, cluster: ClusterInfo) {
+    pub fn show_consumer(&mut self, id: ConsumerId, cluster: ClusterInfo) {
         if let Some(entry) = self.streams.consumer_mut(id) {
             entry.cluster = Some(Box::new(cluster));
         }
@@ -58,7 +58,7 @@ impl Shard {
     /// A stream with its state.
     pub(crate) fn stream_info(
         &mut self,
-        id: u64,
+        id: StreamId,
         shown: InfoOptions,
         now: Timestamp,
     ) -> Option<StreamInfo<StreamSourceInfo>> {
@@ -97,14 +97,14 @@ impl Shard {
     }
 
     /// The number of a stream's consumers, except those of mirrors and sources.
-    fn consumer_count(&self, id: u64) -> u64 {
+    fn consumer_count(&self, id: StreamId) -> u64 {
         self.streams.get(&id).map_or(0, |entry| entry.public_count() as u64)
     }
 
     /// A consumer with its state.
     pub(crate) fn consumer_info(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         versions: bool,
         now: Timestamp,
         out: &mut dyn Host,

@@ -21,7 +21,7 @@ use crate::shard::assets::offline::{Listed, MixedPage, STREAM_CLOSED};
 use crate::shard::catalog::Scope;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{Host, Shard, StreamEntry};
+use crate::shard::{ConsumerId, Host, Shard, StreamEntry, StreamId};
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{self, Store};
@@ -59,12 +59,16 @@ fn get_response(found: ApiResult<Option<StoredMessage>>, no_headers: bool) -> Op
 
 impl Shard {
     /// The stream of that name in the request's account.
-    pub(crate) fn find_stream(&self, request: &Request<'_>, name: &str) -> Result<u64, ApiError> {
+    pub(crate) fn find_stream(
+        &self,
+        request: &Request<'_>,
+        name: &str,
+    ) -> Result<StreamId, ApiError> {
         self.stream_id(request.account, name).ok_or_else(|| ErrorKind::StreamNotFound.into())
     }
 
     /// The stream that a request names.
-    fn named_stream(&mut self, request: &Request<'_>) -> ApiResult<(u64, &mut StreamEntry)> {
+    fn named_stream(&mut self, request: &Request<'_>) -> ApiResult<(StreamId, &mut StreamEntry)> {
         let id = self.find_stream(request, request.stream())?;
         let entry = self.streams.get_mut(&id);
         entry.map(|entry| (id, entry)).ok_or_else(|| ErrorKind::StreamNotFound.into())
@@ -164,7 +168,7 @@ impl Shard {
         request: &Request<'_>,
         body: Body<StreamConfigRequest>,
         out: &mut dyn Host,
-    ) -> ApiResult<(u64, StreamConfig)> {
+    ) -> ApiResult<(StreamId, StreamConfig)> {
         self.admit(request)?;
         let requested = body.get(request, out)?;
         if requested.config.name != request.stream() {
@@ -319,7 +323,7 @@ impl Shard {
         request: &Request<'_>,
         body: Body<PurgeRequest>,
         out: &mut dyn Host,
-    ) -> Result<(u64, store::PurgeRequest), Failure> {
+    ) -> Result<(StreamId, store::PurgeRequest), Failure> {
         self.admit(request)?;
         let requested = body.get(request, out)?;
         if requested.sequence > 0 && requested.keep > 0 {
@@ -382,7 +386,7 @@ impl Shard {
     fn end_removal<T, B: serde::Serialize + Default>(
         &mut self,
         request: &Request<'_>,
-        id: u64,
+        id: StreamId,
         result: ApiResult<T>,
         account: impl FnOnce(&mut Stream, T) -> ApiResult<B>,
         now: Timestamp,
@@ -463,7 +467,7 @@ impl Shard {
         request: &Request<'_>,
         body: Body<MessageDeleteRequest>,
         out: &mut dyn Host,
-    ) -> Result<(u64, MessageDeleteRequest), Failure> {
+    ) -> Result<(StreamId, MessageDeleteRequest), Failure> {
         self.admit(request)?;
         if is_empty(request.body) {
             return Err(Failure::Early(ErrorKind::BadRequest.into()));
@@ -561,7 +565,7 @@ impl Shard {
         request: &Request<'_>,
         body: Body<PageRequest>,
         out: &mut dyn Host,
-    ) -> ApiResult<(PageRequest, Listed)> {
+    ) -> ApiResult<(PageRequest, Listed<ConsumerId>)> {
         self.admit(request)?;
         let (name, requested) = (request.stream(), body.get(request, out)?);
         if let Some(all) = self.offline_consumers(request.account, name) {

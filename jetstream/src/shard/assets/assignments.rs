@@ -15,7 +15,7 @@ use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::recovery::files::open_consumer;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;
-use crate::shard::{Handover, Host, Level, Shard};
+use crate::shard::{AssetId, ConsumerId, Handover, Host, Level, Shard, StreamId, StreamKey};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::{Limits, raises_age};
@@ -58,9 +58,9 @@ pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) ->
 
 impl Shard {
     /// The accounts and names of the streams that run here.
-    pub fn hosted_streams(&self) -> Vec<(String, String)> {
+    pub fn hosted_streams(&self) -> Vec<StreamKey> {
         let of_account = |(account, state): (&String, &crate::shard::Account)| {
-            state.streams.keys().map(|name| (account.clone(), name.clone())).collect::<Vec<_>>()
+            state.streams.keys().map(|name| StreamKey::new(account, name)).collect::<Vec<_>>()
         };
         self.accounts.iter().flat_map(of_account).collect()
     }
@@ -72,22 +72,22 @@ impl Shard {
     }
 
     /// Whether a consumer's info must wait for a task that counts its messages.
-    pub fn is_counting(&self, id: u64) -> bool {
+    pub fn is_counting(&self, id: ConsumerId) -> bool {
         self.streams.consumer(id).is_some_and(|entry| entry.consumer.wanted_count().is_some())
     }
 
     /// When a consumer was created.
-    pub fn consumer_created(&self, id: u64) -> Option<Timestamp> {
+    pub fn consumer_created(&self, id: ConsumerId) -> Option<Timestamp> {
         Some(self.streams.consumer(id)?.consumer.created().to_timestamp())
     }
 
     /// The id of a stream that this server has.
-    pub fn hosted(&self, account: &str, stream: &str) -> Option<u64> {
+    pub fn hosted(&self, account: &str, stream: &str) -> Option<StreamId> {
         self.stream_id(account, stream)
     }
 
     /// The id of a consumer that this server has.
-    pub fn hosted_consumer(&self, stream: u64, consumer: &str) -> Option<u64> {
+    pub fn hosted_consumer(&self, stream: StreamId, consumer: &str) -> Option<ConsumerId> {
         self.streams.get(&stream)?.consumer_ids.get(consumer).copied()
     }
 
@@ -104,7 +104,7 @@ impl Shard {
         is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Result<(u64, bool), ApiError> {
+    ) -> Result<(StreamId, bool), ApiError> {
         if self.is_created_ahead(account, &config.name) {
             let opened = self.take_opened(account, &config.name);
             let store = opened.and_then(|mut opened| opened.take_stream(account, &config));
@@ -166,18 +166,18 @@ impl Shard {
 
     /// Suspends an unreplicated stream that was opened from its files until [`Shard::begin_hosted_stream`], so that
     /// its consumers can be opened in several turns.
-    pub fn suspend_hosted_stream(&mut self, id: u64) {
+    pub fn suspend_hosted_stream(&mut self, id: StreamId) {
         self.suspend(id, Phase::Starting);
     }
 
     /// Whether a stream is suspended in that way.
-    pub fn is_starting(&self, id: u64) -> bool {
+    pub fn is_starting(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|entry| entry.phase() == Phase::Starting)
     }
 
     /// Lets an unreplicated stream that was opened from its files start its work, once its consumers run: an
     /// interest stream removes what no consumer needs.
-    pub fn begin_hosted_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub fn begin_hosted_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         self.begin_stream(id, now, out);
     }
 
@@ -189,7 +189,7 @@ impl Shard {
     /// When its store fails.
     pub fn change_hosted_stream(
         &mut self,
-        id: u64,
+        id: StreamId,
         config: StreamConfig,
         stays_replicated: bool,
         now: Timestamp,
@@ -249,7 +249,7 @@ impl Shard {
     #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
     pub fn host_consumer(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         name: &str,
         config: ConsumerConfig,
         created: DateTime,
@@ -257,7 +257,7 @@ impl Shard {
         initial: Option<ConsumerState>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Result<Option<u64>, ApiError> {
+    ) -> Result<Option<ConsumerId>, ApiError> {
         if let Some(id) = self.hosted_consumer(stream, name) {
             if let Some(entry) = self.streams.consumer_mut(id)
                 && entry.handover == Handover::Created
@@ -351,7 +351,7 @@ impl Shard {
     /// no change of its stream.
     fn add_created(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         made: StoreResult<Consumer>,
         now: Timestamp,
         out: &mut dyn Host,
@@ -369,7 +369,7 @@ impl Shard {
     }
 
     /// A stream that this server has, as lists show it.
-    pub fn listed_stream(&mut self, id: u64, now: Timestamp) -> Option<Vec<u8>> {
+    pub fn listed_stream(&mut self, id: StreamId, now: Timestamp) -> Option<Vec<u8>> {
         let shown = InfoOptions { cluster: true, ..InfoOptions::default() };
         let info = self.stream_info(id, shown, now)?;
         crate::gojson::to_vec(&info).ok()
@@ -378,7 +378,7 @@ impl Shard {
     /// The same for a consumer.
     pub fn listed_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<Vec<u8>> {
@@ -390,7 +390,7 @@ impl Shard {
     /// the subject and the client of the request.
     pub fn announce(
         &mut self,
-        id: u64,
+        id: AssetId,
         requested: ReplyTo<'_>,
         announcement: Announcement,
         request: (&str, &dyn Requester),
@@ -398,42 +398,51 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         let is_new = announcement == Announcement::Created;
-        let stream = self.stream_of_consumer(id).unwrap_or(id);
+        let Some(stream) = self.stream_of(id) else { return };
         let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) else {
             return;
         };
-        let (call, json, awaited) = if stream == id {
-            let shown = InfoOptions {
-                versions: true,
-                cluster: true,
-                did_create: is_new,
-                ..InfoOptions::default()
-            };
-            let Some(info) = self.stream_info(id, shown, now) else { return };
-            if let Some(replica) =
-                self.replica(id).filter(|stream| is_new && stream.is_replicated())
-            {
-                replica.advise(Action::Create, now);
-                self.pump_stream(id, now, out);
+        let (call, json, awaited) = match id {
+            AssetId::Stream(id) => {
+                let shown = InfoOptions {
+                    versions: true,
+                    cluster: true,
+                    did_create: is_new,
+                    ..InfoOptions::default()
+                };
+                let Some(info) = self.stream_info(id, shown, now) else { return };
+                if let Some(replica) =
+                    self.replica(id).filter(|stream| is_new && stream.is_replicated())
+                {
+                    replica.advise(Action::Create, now);
+                    self.pump_stream(id, now, out);
+                }
+                let is_update = announcement == Announcement::Updated;
+                let call = if is_update { StreamCall::Update } else { StreamCall::Create };
+                let call = Call::Stream { stream: "", call };
+                (call, response_or_error(&call, Ok(info)).json, SyncTarget::Stream(id))
             }
-            let is_update = announcement == Announcement::Updated;
-            let call = if is_update { StreamCall::Update } else { StreamCall::Create };
-            let call = Call::Stream { stream: "", call };
-            (call, response_or_error(&call, Ok(info)).json, SyncTarget::Stream(id))
-        } else {
-            self.with_consumer(id, now, out, |entry, turn| entry.consumer.reset_for_source(turn));
-            let Some(mut info) = self.consumer_info(id, true, now, out) else { return };
-            // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
-            let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
-            if let Some(first) =
-                unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
-            {
-                info =
-                    ConsumerInfo { cluster: info.cluster, push_bound: info.push_bound, ..*first };
+            AssetId::Consumer(id) => {
+                self.with_consumer(id, now, out, |entry, turn| {
+                    entry.consumer.reset_for_source(turn)
+                });
+                let Some(mut info) = self.consumer_info(id, true, now, out) else { return };
+                // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
+                let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
+                if let Some(first) =
+                    unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
+                {
+                    info = ConsumerInfo {
+                        cluster: info.cluster,
+                        push_bound: info.push_bound,
+                        ..*first
+                    };
+                }
+                let call = Call::ConsumerCreate { stream: "" };
+                let awaited =
+                    if is_new { SyncTarget::Creation(id) } else { SyncTarget::Consumer(id) };
+                (call, response_or_error(&call, Ok(info)).json, awaited)
             }
-            let call = Call::ConsumerCreate { stream: "" };
-            let awaited = if is_new { SyncTarget::Creation(id) } else { SyncTarget::Consumer(id) };
-            (call, response_or_error(&call, Ok(info)).json, awaited)
         };
         let ((subject, requester), account) = (request, account.as_str());
         let replied = CompletedRequest {
@@ -447,7 +456,10 @@ impl Shard {
         self.record_response(&replied, now, out);
         let mut header = Vec::new();
         // A source learns which stream of this name it reads.
-        let is_sourcing = self.streams.consumer(id).is_some_and(|c| c.consumer.config().sourcing);
+        let is_sourcing = id
+            .consumer()
+            .and_then(|id| self.streams.consumer(id))
+            .is_some_and(|c| c.consumer.config().sourcing);
         if let Some(origin) = self.stream(stream).filter(|_| is_sourcing) {
             headers::append(&mut header, headers::STREAM_IDENTITY, &origin.identity());
         }
@@ -458,7 +470,7 @@ impl Shard {
     /// consumers take several turns; the stream cannot apply anything meanwhile.
     pub fn remove_hosted_stream(
         &mut self,
-        id: Option<u64>,
+        id: Option<StreamId>,
         requested: Option<ReplyTo<'_>>,
         now: Timestamp,
         out: &mut dyn Host,
@@ -479,7 +491,7 @@ impl Shard {
     /// Deletes a consumer, if it runs here, and answers `requested` once that is durable.
     pub fn remove_hosted_consumer(
         &mut self,
-        id: Option<u64>,
+        id: Option<ConsumerId>,
         requested: Option<ReplyTo<'_>>,
         now: Timestamp,
         out: &mut dyn Host,

@@ -21,7 +21,8 @@ use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{
-    ClientId, ConsumerEntry, Delivery, Handover, Host, Incoming, Level, Shard, StreamEntry, Target,
+    ConsumerEntry, ConsumerId, Delivery, Handover, Host, Incoming, Level, Shard, StreamEntry,
+    StreamId, Target, Watcher,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
@@ -38,19 +39,19 @@ const STEPS_OF_A_CONSUMER: usize = 2_000;
 const MQTT_DELIVERY_PREFIX: &str = "$MQTT.";
 
 /// Ends the subscriptions of a consumer.
-pub(crate) fn unsubscribe(id: u64, account: &str, out: &mut dyn Host) {
+pub(crate) fn unsubscribe(id: ConsumerId, account: &str, out: &mut dyn Host) {
     for target in
         [Target::Ack(id), Target::FlowControl(id), Target::Next(id), Target::DeadLetter(id)]
     {
         out.unsubscribe_all(target);
     }
-    out.watch(account, None, id);
+    out.watch(account, None, Watcher::Consumer(id));
 }
 
 /// What a valid request for a consumer comes to, with its complete configuration.
 pub(crate) enum ConsumerPlan {
     Create(ConsumerConfig),
-    Update(u64, ConsumerConfig),
+    Update(ConsumerId, ConsumerConfig),
 }
 
 /// The parts of a consumer other than its store.
@@ -119,7 +120,7 @@ impl StreamEntry {
 
     /// Records a consumer that was updated or recovered with deliveries in flight: these may not match its current
     /// filters.
-    fn record_refiltered(&mut self, id: u64) {
+    fn record_refiltered(&mut self, id: ConsumerId) {
         if self.consumers.get(&id).is_some_and(|entry| entry.consumer.holds_deliveries()) {
             self.refiltered.insert(id);
         }
@@ -152,7 +153,7 @@ impl Shard {
     /// Completes a client's request for a consumer, and checks it against the stream and its limits.
     pub(crate) fn plan_requested_consumer(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         requested: &CreateConsumerRequest,
     ) -> Result<ConsumerPlan, ApiError> {
         let name = admission::generated_name(self.random.next());
@@ -177,7 +178,7 @@ impl Shard {
     /// Returns the name of a new consumer, and the work that creates it with its files, and its cost.
     pub(crate) fn consumer_creator(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         mut config: ConsumerConfig,
         now: Timestamp,
     ) -> Option<(String, Cost, impl CreateConsumer + use<>)> {
@@ -207,7 +208,7 @@ impl Shard {
     /// The consumers of a stream with their configurations, by name.
     pub(crate) fn consumer_configs(
         &self,
-        stream: u64,
+        stream: StreamId,
     ) -> impl Iterator<Item = (&str, &ConsumerConfig)> + Clone {
         let consumers = self.streams.get(&stream).into_iter().flat_map(|entry| &entry.consumer_ids);
         consumers.filter_map(|(name, id)| {
@@ -217,7 +218,7 @@ impl Shard {
 
     pub(crate) fn update_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         mut config: ConsumerConfig,
         action: ConsumerAction,
         now: Timestamp,
@@ -244,7 +245,7 @@ impl Shard {
     /// decision of the meta group.
     pub(crate) fn change_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         config: ConsumerConfig,
         apply: fn(&mut Consumer, &mut Turn<'_>, ConsumerConfig) -> Result<(), ApiError>,
         now: Timestamp,
@@ -262,7 +263,7 @@ impl Shard {
     /// Updates the filter index, stream interest and delivery watch after a consumer's configuration has changed.
     fn refresh_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         old: &ConsumerConfig,
         now: Timestamp,
         out: &mut dyn Host,
@@ -290,7 +291,10 @@ impl Shard {
     }
 
     /// Where the consumers of a stream keep their files.
-    pub(crate) fn consumer_directory(&mut self, stream_id: u64) -> Option<Arc<ConsumerDirectory>> {
+    pub(crate) fn consumer_directory(
+        &mut self,
+        stream_id: StreamId,
+    ) -> Option<Arc<ConsumerDirectory>> {
         let files = Files {
             disk: &self.disk,
             settings: &self.settings,
@@ -306,7 +310,7 @@ impl Shard {
     /// Collects the parts of a new consumer other than its store.
     pub(crate) fn new_consumer(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         name: &str,
         created: DateTime,
         now: Timestamp,
@@ -335,7 +339,7 @@ impl Shard {
     /// Opens the files of a stored consumer.
     pub(crate) fn open_stored(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         name: &str,
         created: DateTime,
         config: ConsumerConfig,
@@ -348,7 +352,7 @@ impl Shard {
     /// Recovers a stored consumer from its open store.
     pub(crate) fn restore_consumer(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         name: &str,
         own: ConsumerStore,
         created: DateTime,
@@ -370,24 +374,24 @@ impl Shard {
     /// Registers a new or recovered consumer, and subscribes for it.
     pub(crate) fn add_consumer(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         consumer: Consumer,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> StoreResult<u64> {
+    ) -> StoreResult<ConsumerId> {
         self.add_consumer_as(stream_id, consumer, Handover::None, now, out)
     }
 
     /// Like [`Shard::add_consumer`], for one that may have to wait for the cluster.
     pub(crate) fn add_consumer_as(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         consumer: Consumer,
         handover: Handover,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> StoreResult<u64> {
-        let id = self.next_id();
+    ) -> StoreResult<ConsumerId> {
+        let id = self.next_id(ConsumerId::new);
         work_counter::count(STEPS_OF_A_CONSUMER);
         let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
         let entry = ConsumerEntry {
@@ -411,14 +415,14 @@ impl Shard {
     }
 
     /// Subscribes to a consumer's acknowledgements, flow control and pull requests.
-    pub(crate) fn subscribe_consumer(&mut self, id: u64, out: &mut dyn Host) {
+    pub(crate) fn subscribe_consumer(&mut self, id: ConsumerId, out: &mut dyn Host) {
         let Some(entry) = self.streams.consumer(id) else { return };
         let (stream_id, name) = (entry.stream, entry.consumer.name().to_owned());
         let config = entry.consumer.config().clone();
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let Some(account) = self.accounts.get(&stream.account) else { return };
         let name = name.as_str();
-        let from = ClientId(stream_id);
+        let from = stream_id.client();
         let (owner, stream_name) = (&stream.account, &stream.name);
         let mut subscribe =
             |subject: &str, target| out.subscribe(owner, from, subject, None, target);
@@ -442,30 +446,31 @@ impl Shard {
     }
 
     /// Watches the interest in a push consumer's deliver subject.
-    pub(crate) fn watch_delivery(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn watch_delivery(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.consumer(id) else { return };
         let Some(stream) = self.streams.get(&entry.stream) else { return };
         let config = entry.consumer.config();
         let subject = config.deliver_subject.as_str();
         let queue = (!config.deliver_group.is_empty()).then_some(&*config.deliver_group);
         let delivery = config.is_push().then_some(Delivery { subject, queue });
-        let active = out.watch(&stream.account, delivery, id);
+        let active = out.watch(&stream.account, delivery, Watcher::Consumer(id));
         if delivery.is_some() {
-            self.interest_changed(id, active, now, out);
+            self.interest_changed(Watcher::Consumer(id), active, now, out);
         }
     }
 
     /// The interest in the deliver subject of a consumer or a snapshot may have changed.
     pub fn interest_changed(
         &mut self,
-        consumer: u64,
+        watcher: Watcher,
         active: bool,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        if self.snapshots.contains_key(&consumer) {
-            return self.snapshot_interest(consumer, active, now, out);
-        }
+        let consumer = match watcher {
+            Watcher::Consumer(id) => id,
+            Watcher::Snapshot(id) => return self.snapshot_interest(id, active, now, out),
+        };
         // A wildcard subscriber does not count as a receiver: its messages would be treated as delivered.
         self.with_consumer(consumer, now, out, |entry, turn| {
             entry.consumer.interest_changed(active, turn.now);
@@ -473,7 +478,7 @@ impl Shard {
     }
 
     /// Updates a stream's interest in the filters of one consumer that was added, changed or removed.
-    pub(crate) fn record_interest(&mut self, stream_id: u64, config: &ConsumerConfig) {
+    pub(crate) fn record_interest(&mut self, stream_id: StreamId, config: &ConsumerConfig) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let count = stream.public_count() as u64;
         // Only interest streams use the filters.
@@ -487,7 +492,7 @@ impl Shard {
     }
 
     /// Has [`Shard::pump_stream`] update a stream's consumers after its retention has changed.
-    pub(crate) fn adopt_retention(&mut self, stream_id: u64) {
+    pub(crate) fn adopt_retention(&mut self, stream_id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&stream_id) {
             stream.unaware = stream.consumer_ids.values().copied().collect();
             stream.stream.restart_interest(stream.unaware.is_empty());
@@ -495,7 +500,7 @@ impl Shard {
     }
 
     /// Deletes a consumer whose stream still exists.
-    pub(crate) fn remove_consumer(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn remove_consumer(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.consumer_mut(id) else { return };
         let stream_id = entry.stream;
         // The messages that it still needed are above its ack floor, except those that it gave up on.
@@ -536,7 +541,7 @@ impl Shard {
     /// Takes a consumer out of the engine, and ends its subscriptions.
     pub(crate) fn take_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         out: &mut dyn Host,
     ) -> Option<Box<ConsumerEntry>> {
         let entry = self.streams.remove_consumer(id)?;
@@ -552,7 +557,13 @@ impl Shard {
 
     // ---- what clients send ----
 
-    pub(crate) fn ack(&mut self, id: u64, message: &Incoming, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn ack(
+        &mut self,
+        id: ConsumerId,
+        message: &Incoming,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         self.with_consumer(id, now, out, |entry, turn| {
             entry.consumer.ack(turn, &message.subject, &message.reply, &message.payload);
         });
@@ -561,7 +572,7 @@ impl Shard {
     /// An acknowledgement for one of a stream's consumers, which its subject names.
     pub(crate) fn ack_by_name(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         message: &Incoming,
         now: Timestamp,
         out: &mut dyn Host,
@@ -575,7 +586,13 @@ impl Shard {
         }
     }
 
-    pub(crate) fn pull(&mut self, id: u64, message: &Incoming, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn pull(
+        &mut self,
+        id: ConsumerId,
+        message: &Incoming,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         self.with_consumer(id, now, out, |entry, turn| {
             let Incoming { reply, header, payload, .. } = message;
             entry.consumer.pull(turn, reply, header, payload);
@@ -587,7 +604,7 @@ impl Shard {
 
     pub(crate) fn flow_control(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         message: &Incoming,
         now: Timestamp,
         out: &mut dyn Host,
@@ -599,7 +616,7 @@ impl Shard {
 
     pub(crate) fn reset_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         message: &Incoming,
         account: &str,
         now: Timestamp,

@@ -17,7 +17,7 @@ use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::recovery::open::OwnedFiles;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::{Host, Level, Shard};
+use crate::shard::{Host, Level, Shard, StreamId, StreamKey};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::stream::Action;
@@ -60,9 +60,9 @@ impl Shard {
         pedantic: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<Option<u64>> {
+    ) -> ApiResult<Option<StreamId>> {
         let account = request.account;
-        let name = (account.to_owned(), requested.name.clone());
+        let name = StreamKey::new(account, &requested.name);
         if self.creations.contains_key(&name) {
             // A long request gets here after a task has decoded it.
             self.queue_by_name(account, request.message.clone(), request.requester);
@@ -100,12 +100,7 @@ impl Shard {
     }
 
     /// Adds a stream whose files a task was to create, and answers. Waits for the files if the task has not finished.
-    pub(crate) fn end_creation(
-        &mut self,
-        name: (String, String),
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub(crate) fn end_creation(&mut self, name: StreamKey, now: Timestamp, out: &mut dyn Host) {
         let Some(Creation { config, created, requester, store, .. }) = self.creations.remove(&name)
         else {
             return;
@@ -113,7 +108,7 @@ impl Shard {
 
         let store = store.lock().unwrap_or_else(PoisonError::into_inner).get().take();
         let store = store.unwrap_or(Err(StoreError::Closed));
-        let added = self.add_new_stream(&name.0, config, created, store, false, now, out);
+        let added = self.add_new_stream(&name.account, config, created, store, false, now, out);
         let response = self.creation_response(added, now);
         requester.respond(self, response, now, out);
         self.dispatch_requests(name, now, out);
@@ -124,14 +119,14 @@ impl Shard {
         &'a self,
         account: &'a str,
     ) -> impl Iterator<Item = &'a String> {
-        let later = self.creations.range((account.to_owned(), String::new())..);
-        later.map_while(move |((owner, name), _)| (owner == account).then_some(name))
+        let later = self.creations.range(StreamKey::new(account, "")..);
+        later.map_while(move |(key, _)| (key.account == account).then_some(&key.name))
     }
 
     /// The reply to a stream's creation, which is sent when that is durable.
     pub(crate) fn creation_response(
         &mut self,
-        created: ApiResult<u64>,
+        created: ApiResult<StreamId>,
         now: Timestamp,
     ) -> ApiResponse {
         let awaited = created.as_ref().ok().copied().map(SyncTarget::Stream);
@@ -152,7 +147,7 @@ impl Shard {
         is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<u64> {
+    ) -> ApiResult<StreamId> {
         let store = self.store_creator(account, &config, created, is_replica, now)();
         self.add_new_stream(account, config, created, store, is_replica, now, out)
     }
@@ -209,7 +204,7 @@ impl Shard {
         is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<u64> {
+    ) -> ApiResult<StreamId> {
         let store = store.map_err(|error| {
             let text =
                 format!("Error creating store for stream '{account} > {}': {error}", config.name);

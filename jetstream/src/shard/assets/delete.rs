@@ -10,7 +10,7 @@ use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
-use crate::shard::{Host, Level, ParallelFor, Shard, StreamEntry};
+use crate::shard::{ConsumerId, Host, Level, ParallelFor, Shard, StreamEntry, StreamId};
 use crate::store::error::StoreError;
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
@@ -63,7 +63,7 @@ impl Shard {
     /// anything. A stream with few consumers and no task is gone when this returns.
     pub(crate) fn delete_stream(
         &mut self,
-        id: u64,
+        id: StreamId,
         then: impl FnOnce(&mut Shard, ApiResult<Option<SyncTarget>>, Timestamp, &mut dyn Host)
         + Send
         + 'static,
@@ -85,7 +85,12 @@ impl Shard {
     }
 
     /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go with the stream's.
-    fn dismiss_consumers(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) -> Progress<()> {
+    fn dismiss_consumers(
+        &mut self,
+        id: StreamId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Progress<()> {
         let Some(entry) = self.streams.get(&id) else { return Progress::Done(()) };
         let is_leased = entry.is_leased();
         if entry.is_busy() || !entry.consumers.is_empty() {
@@ -114,13 +119,13 @@ impl Shard {
         Progress::More
     }
 
-    fn first_consumer(&self, stream: u64) -> Option<u64> {
+    fn first_consumer(&self, stream: StreamId) -> Option<ConsumerId> {
         self.streams.get(&stream)?.consumer_ids.values().next().copied()
     }
 
     /// Carries out a bounded number of the effects that a suspended stream has left, among them changes of its usage.
     /// Returns whether that was all.
-    fn drain_effects(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) -> bool {
+    fn drain_effects(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) -> bool {
         self.pump_stream(id, now, out);
         self.streams.get(&id).is_none_or(|entry| !entry.is_cut_short)
     }
@@ -128,7 +133,7 @@ impl Shard {
     /// Deletes a stream that has no consumers. It is not found if it was deleted or unloaded meanwhile.
     fn delete_lone_stream(
         &mut self,
-        id: u64,
+        id: StreamId,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<Option<SyncTarget>> {
@@ -150,7 +155,12 @@ impl Shard {
     }
 
     /// Takes a stream that has no consumers out of the engine, and frees its name and subjects.
-    fn take_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) -> Option<StreamEntry> {
+    fn take_stream(
+        &mut self,
+        id: StreamId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Option<StreamEntry> {
         self.leave_stream(id, out);
         let mut entry = self.streams.remove(&id)?;
         self.ready.wake(&mut entry.parked);
@@ -168,7 +178,7 @@ impl Shard {
 
     /// Stops a stream and removes it from the engine. Its files stay. It waits for the disk, so it is for a server that
     /// stops all of JetStream.
-    pub fn unload_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub fn unload_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let mut closing = Closing::default();
         while !self.unload_step(id, &mut closing, now, out) {}
         self.close_now(closing, now, out);
@@ -182,7 +192,7 @@ impl Shard {
 
     /// Begins to stop a stream, while others are served. Its files are closed once it neither runs nor
     /// [`is_opening`](Shard::is_opening).
-    pub fn start_unloading(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub fn start_unloading(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let entry = self.streams.get(&id).filter(|entry| entry.phase() != Phase::Ending);
         let Some(StreamEntry { account, name, .. }) = entry else { return };
         let (account, name) = (account.clone(), name.clone());
@@ -206,7 +216,7 @@ impl Shard {
     /// Moves a bounded number of a stream's consumers into `closing`, and then the stream. Returns whether it is gone.
     pub(crate) fn unload_step(
         &mut self,
-        id: u64,
+        id: StreamId,
         closing: &mut Closing,
         now: Timestamp,
         out: &mut dyn Host,

@@ -5,17 +5,16 @@
 
 use crate::api::decode::decode;
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level;
 use crate::api::level::{API_LEVEL, REQUIRED_LEVEL};
 use crate::api::responses::Page;
-use crate::api::shapes;
+use crate::api::{level, shapes};
 use crate::config::{ConsumerMeta, StreamConfig};
 use crate::disk::remove_dir_if_exists;
 use crate::metadata::Metadata;
 use crate::shard::api::dispatch::ApiResult;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::recovery::paths;
-use crate::shard::{Host, Level, Shard};
+use crate::shard::{Host, Level, Shard, StreamId};
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -158,10 +157,10 @@ impl Shard {
 }
 
 /// Assets by name, each with its id or offline reason.
-pub(crate) type Listed<Id = u64> = Vec<(String, Result<Id, String>)>;
+pub(crate) type Listed<Id = StreamId> = Vec<(String, Result<Id, String>)>;
 
 /// A page of a list with offline assets: up to `limit` online assets, and the reasons of the offline ones among them.
-pub(crate) struct MixedPage<Id = u64> {
+pub(crate) struct MixedPage<Id = StreamId> {
     pub page: Page,
     pub online: Vec<Id>,
     pub missing: Vec<String>,

@@ -6,7 +6,7 @@ use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{Host, Level, Shard, StreamEntry};
+use crate::shard::{ConsumerId, Host, Level, Shard, StreamEntry, StreamId};
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::store::{Access, Store};
@@ -82,7 +82,7 @@ impl Shard {
     /// Checks a range after acknowledgements or a change of interest.
     pub(crate) fn release_acked(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         first: StreamSequence,
         last: StreamSequence,
         now: Timestamp,
@@ -98,7 +98,7 @@ impl Shard {
     /// After a change of a consumer's interest, checks an interest stream from `first` on.
     pub(crate) fn release_from(
         &mut self,
-        stream_id: u64,
+        stream_id: StreamId,
         first: StreamSequence,
         now: Timestamp,
         out: &mut dyn Host,
@@ -117,7 +117,7 @@ impl Shard {
 
     /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between an
     /// acknowledgement or a consumer's deletion and the removal of the messages.
-    pub(crate) fn release_opened(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn release_opened(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get(&id) else { return };
         let stream = &entry.stream;
         if !stream.removes_acknowledged() || stream.is_replicated() {
@@ -148,7 +148,7 @@ impl Shard {
     /// Continues with a check that was put off.
     pub(crate) fn resume_release(
         &mut self,
-        id: u64,
+        id: StreamId,
         release: Release,
         now: Timestamp,
         out: &mut dyn Host,
@@ -193,7 +193,7 @@ impl Shard {
         }
     }
 
-    fn release_range(&mut self, id: u64, range: Range, now: Timestamp, out: &mut dyn Host) {
+    fn release_range(&mut self, id: StreamId, range: Range, now: Timestamp, out: &mut dyn Host) {
         if self.streams.get(&id).is_some_and(|entry| entry.is_busy()) {
             return self.release_later(id, Release::Range(range));
         }
@@ -210,7 +210,7 @@ impl Shard {
     /// Returns the rest of the range, if any is left. The caller must prepare a rest that is marked as prepared.
     fn release_step(
         &mut self,
-        id: u64,
+        id: StreamId,
         range: Range,
         now: Timestamp,
         out: &mut dyn Host,
@@ -235,7 +235,7 @@ impl Shard {
                 return Some(Range { first: sequence, prepared, ..range });
             }
             work_counter::count(1);
-            let needs = |consumer: u64, subject: &[u8]| {
+            let needs = |consumer: ConsumerId, subject: &[u8]| {
                 let entry = consumers.get(&consumer);
                 entry.is_some_and(|entry| entry.consumer.needs(sequence, subject))
             };

@@ -10,13 +10,15 @@ use crate::shard::catalog::Scope;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::run_queue::{Progress, Runnable};
 use crate::shard::scheduler::slow_read::ReaderQueue;
-use crate::shard::{ById, ClientId, Closing, Host, Incoming, Shard, StreamEntry, Target};
+use crate::shard::{
+    ById, Closing, ConsumerId, GlobalStreamId, Host, Incoming, Shard, StreamEntry, StreamId, Target,
+};
 use crate::store::error::StoreResult;
 use crate::store::file::encryption::EncryptionConfig;
 use crate::store::file::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE};
 use crate::store::{RandomSource, Store};
 use crate::stream::context::{MemoryStaging, StagingArea};
-use crate::stream::{Inbound, Origin, RecentIds, Stream, StreamContext};
+use crate::stream::{Inbound, Origin, RecentIds, Stream, StreamContext, SubscriptionId};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
 use crate::util::work_counter;
@@ -108,7 +110,7 @@ impl Shard {
         store: (Box<dyn Store>, Option<Box<RecentIds>>),
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> u64 {
+    ) -> StreamId {
         self.add_replica(account, config, created, store, false, now, out)
     }
 
@@ -123,8 +125,8 @@ impl Shard {
         is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> u64 {
-        let id = self.next_id();
+    ) -> StreamId {
+        let id = self.next_id(StreamId::new);
         let staging: Box<dyn StagingArea> = match config.storage {
             StorageType::Memory => Box::new(MemoryStaging),
             StorageType::File => Box::new(FileStaging {
@@ -154,7 +156,7 @@ impl Shard {
             is_encrypted: self.settings.keys.is_some(),
             seed: self.random.next(),
         };
-        self.catalog.assignments().start(account, &config, self.shard.stream_key(id));
+        self.catalog.assignments().start(account, &config, GlobalStreamId::new(self.shard, id));
         let name = config.name.clone();
         let mut stream = Stream::new(config, created, store, context);
         stream.set_recent_ids(ids);
@@ -171,7 +173,7 @@ impl Shard {
             consumer_directory: None,
             direct_consumers: Default::default(),
             filters: FilterIndex::new(),
-            last_needed_by: 0,
+            last_needed_by: ConsumerId::default(),
             refiltered: BTreeSet::new(),
             subjects: Arc::default(),
             sync: Default::default(),
@@ -183,7 +185,7 @@ impl Shard {
             responses: Default::default(),
             held: 0,
             parked: Vec::new(),
-            sources: BTreeMap::new(),
+            sources: BTreeSet::new(),
             direct: Vec::new(),
             store_queue: None,
             subject_changes: None,
@@ -212,7 +214,7 @@ impl Shard {
 
     /// Makes the stream's subscriptions match its configuration. Many changes take several turns, and messages and
     /// requests for the stream wait until then.
-    pub(crate) fn update_subscriptions(&mut self, id: u64, out: &mut dyn Host) {
+    pub(crate) fn update_subscriptions(&mut self, id: StreamId, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let config = entry.stream.config();
         // In a cluster, rate limits follow the assignments, which every server has.
@@ -234,18 +236,18 @@ impl Shard {
     }
 
     /// Applies a bounded number of subscription changes. Returns whether all are done.
-    pub(crate) fn change_subjects(&mut self, id: u64, out: &mut dyn Host) -> bool {
+    pub(crate) fn change_subjects(&mut self, id: StreamId, out: &mut dyn Host) -> bool {
         let Some(entry) = self.streams.get_mut(&id) else { return true };
         let Some(changes) = &mut entry.subject_changes else { return true };
         let (owner, target) = (&entry.account, Target::Publish(id));
-        let key = self.shard.stream_key(id);
+        let key = GlobalStreamId::new(self.shard, id);
         for _ in 0..MAX_SUBSCRIBED_PER_TURN {
             work_counter::count(STEPS_OF_A_SUBSCRIPTION);
             if let Some(subject) = changes.dropped.pop_front() {
                 out.unsubscribe(owner, &subject, target);
                 self.catalog.assignments().forget_subjects(owner, key, &[subject]);
             } else if let Some(subject) = changes.added.pop_front() {
-                out.subscribe(owner, ClientId(id), &subject, None, target);
+                out.subscribe(owner, id.client(), &subject, None, target);
                 self.catalog.assignments().index_subject(owner, key, &subject);
             } else {
                 self.catalog.assignments().mark_indexed(owner, &entry.name, &entry.subjects);
@@ -261,7 +263,7 @@ impl Shard {
     }
 
     /// Subscribes to direct gets as the configuration says. A replica answers them only while it is current.
-    pub(crate) fn update_direct_subscriptions(&mut self, id: u64, out: &mut dyn Host) {
+    pub(crate) fn update_direct_subscriptions(&mut self, id: StreamId, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let config = entry.stream.config();
         let is_current = entry.stream.replica_status().is_current;
@@ -283,14 +285,14 @@ impl Shard {
         for (subject, target) in &direct {
             if !entry.direct.iter().any(|(present, _)| present == subject) {
                 let queue = Some(DIRECT_QUEUE);
-                out.subscribe(&entry.account, ClientId(id), subject, queue, *target);
+                out.subscribe(&entry.account, id.client(), subject, queue, *target);
             }
         }
         entry.direct = direct;
     }
 
     /// Lets a mirror that has caught up answer direct gets for its origin too.
-    pub(crate) fn serve_origin_gets(&mut self, id: u64, out: &mut dyn Host) {
+    pub(crate) fn serve_origin_gets(&mut self, id: StreamId, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let config = entry.stream.config();
         let Some(mirror) = config.mirror.as_ref().filter(|m| m.external.is_none()) else { return };
@@ -300,7 +302,7 @@ impl Shard {
         for (subject, target) in direct_subjects(&mirror.name, id) {
             if !entry.direct.iter().any(|(present, _)| *present == subject) {
                 let queue = Some(DIRECT_QUEUE);
-                out.subscribe(&entry.account, ClientId(id), &subject, queue, target);
+                out.subscribe(&entry.account, id.client(), &subject, queue, target);
                 entry.direct.push((subject, target));
             }
         }
@@ -312,7 +314,7 @@ impl Shard {
         account: &str,
         requested: &StreamConfig,
         pedantic: bool,
-    ) -> Result<(u64, StreamConfig), ApiError> {
+    ) -> Result<(StreamId, StreamConfig), ApiError> {
         let planner = self.catalog.planner(account);
         let found = self.stream_id(account, &requested.name);
         let Some((id, old)) = found.and_then(|id| Some((id, self.stream(id)?.config()))) else {
@@ -327,7 +329,7 @@ impl Shard {
     /// Applies a configuration that the stream's store already has.
     pub(crate) fn adopt_config(
         &mut self,
-        id: u64,
+        id: StreamId,
         config: StreamConfig,
         now: Timestamp,
         out: &mut dyn Host,
@@ -358,7 +360,7 @@ impl Shard {
     /// Removes the subjects of a deleted stream from the index, in steps.
     pub(crate) fn forget_subjects(
         &mut self,
-        id: u64,
+        id: StreamId,
         entry: &StreamEntry,
         now: Timestamp,
         out: &mut dyn Host,
@@ -370,7 +372,11 @@ impl Shard {
             left = left.saturating_sub(MAX_SUBSCRIBED_PER_TURN);
             let gone = subjects.get(left..end).unwrap_or_default();
             work_counter::count(gone.len());
-            shard.catalog.assignments().forget_subjects(&account, shard.shard.stream_key(id), gone);
+            shard.catalog.assignments().forget_subjects(
+                &account,
+                GlobalStreamId::new(shard.shard, id),
+                gone,
+            );
             if left == 0 { Progress::Done(()) } else { Progress::More }
         };
         self.in_steps(step, |_, (), _, _| {}, now, out);
@@ -379,7 +385,7 @@ impl Shard {
     /// Handles a message on one of a stream's subjects.
     pub(crate) fn publish(
         &mut self,
-        id: u64,
+        id: StreamId,
         message: Incoming,
         now: Timestamp,
         out: &mut dyn Host,
@@ -401,8 +407,8 @@ impl Shard {
     /// A message or a reply for a mirror or source.
     pub(crate) fn source_message(
         &mut self,
-        id: u64,
-        source: u64,
+        id: StreamId,
+        source: SubscriptionId,
         message: Incoming,
         now: Timestamp,
         out: &mut dyn Host,
@@ -425,7 +431,7 @@ pub(crate) fn inbound(message: Incoming, from: Origin) -> Inbound {
 }
 
 /// The subjects for direct gets from a stream of that name.
-fn direct_subjects(name: &str, id: u64) -> Vec<(String, Target)> {
+fn direct_subjects(name: &str, id: StreamId) -> Vec<(String, Target)> {
     vec![
         (format!("$JS.API.DIRECT.GET.{name}"), Target::DirectGet(id)),
         (format!("$JS.API.DIRECT.GET.{name}.>"), Target::DirectGetLast(id)),

@@ -17,8 +17,7 @@ use crate::config::StreamConfig;
 use crate::disk::DiskJob;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::dispatch::Body;
-use crate::shard::api::dispatch::{ApiResult, Request};
+use crate::shard::api::dispatch::{ApiResult, Body, Request};
 use crate::shard::api::info::InfoOptions;
 use crate::shard::catalog::{Assignments, Scope, check_replicas};
 use crate::shard::recovery::files::Opened;
@@ -27,7 +26,7 @@ use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
-use crate::shard::{ClientId, Host, Incoming, Level, Outgoing, Shard, Target};
+use crate::shard::{ClientId, Host, Incoming, Level, Outgoing, RestoreId, Shard, StreamId, Target};
 use crate::store::Store;
 use crate::stream::{Action, RecentIds};
 use crate::text::friendly_bytes;
@@ -143,11 +142,11 @@ impl Shard {
         client: Value,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> (u64, RestoreStarted) {
+    ) -> (RestoreId, RestoreStarted) {
         let name = &config.name.clone();
         out.log(Level::Info, &format!("Starting restore for stream '{account} > {name}'"));
         self.advise_transfer(account, name, TransferEvent::RestoreCreate, &client, now, out);
-        let id = self.next_id();
+        let id = self.next_id(RestoreId::new);
         let unique = self.random.id();
         let dir =
             paths::snapshots(&self.settings.store_dir, account).join(format!("snap-{unique}"));
@@ -177,7 +176,7 @@ impl Shard {
     }
 
     /// Whether a restore has not ended yet.
-    pub fn is_restoring(&self, id: u64) -> bool {
+    pub fn is_restoring(&self, id: RestoreId) -> bool {
         self.restores.contains_key(&id)
     }
 
@@ -204,7 +203,7 @@ impl Shard {
     /// Handles a chunk; an empty one ends the archive.
     pub(crate) fn restore_chunk(
         &mut self,
-        id: u64,
+        id: RestoreId,
         message: &Incoming,
         now: Timestamp,
         out: &mut dyn Host,
@@ -233,7 +232,7 @@ impl Shard {
     }
 
     /// Fails a restore. The unpacked files are removed once no task is running for it.
-    fn fail_restore(&mut self, id: u64, error: ApiError, now: Timestamp, out: &mut dyn Host) {
+    fn fail_restore(&mut self, id: RestoreId, error: ApiError, now: Timestamp, out: &mut dyn Host) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
         restoring.failed.get_or_insert(error);
         for (_, chunk) in restoring.chunks.iter_mut().filter(|(_, chunk)| !chunk.is_empty()) {
@@ -250,7 +249,7 @@ impl Shard {
     }
 
     /// Starts a task that unpacks the first waiting chunk, unless one is running.
-    fn resume_restore(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn resume_restore(&mut self, id: RestoreId, now: Timestamp, out: &mut dyn Host) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
         if restoring.has_job {
             return;
@@ -278,7 +277,7 @@ impl Shard {
         });
     }
 
-    fn start_restore_task(&mut self, id: u64, work: impl FnOnce() -> Step + Send + 'static) {
+    fn start_restore_task(&mut self, id: RestoreId, work: impl FnOnce() -> Step + Send + 'static) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
         restoring.has_job = true;
         let account = restoring.account.clone();
@@ -288,7 +287,7 @@ impl Shard {
     }
 
     /// Handles a finished restore task.
-    fn end_restore_task(&mut self, id: u64, step: Step, now: Timestamp, out: &mut dyn Host) {
+    fn end_restore_task(&mut self, id: RestoreId, step: Step, now: Timestamp, out: &mut dyn Host) {
         let Some(restoring) = self.restores.get_mut(&id) else { return };
         restoring.has_job = false;
         restoring.deadline = now.saturating_add(CHUNK_WAIT);
@@ -335,7 +334,7 @@ impl Shard {
     }
 
     /// Ends a restore whose client has stopped sending chunks.
-    pub(crate) fn tick_restore(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn tick_restore(&mut self, id: RestoreId, now: Timestamp, out: &mut dyn Host) {
         let Some(restoring) = self.restores.get(&id) else { return };
         if restoring.deadline > now || !restoring.chunks.is_empty() {
             // While chunks wait to be unpacked, the delay is not the client's.
@@ -350,7 +349,7 @@ impl Shard {
     /// Starts a task that moves a complete stream into place and opens it.
     fn place_restored(
         &mut self,
-        id: u64,
+        id: RestoreId,
         complete: Box<Complete>,
         now: Timestamp,
     ) -> Result<(), ApiError> {
@@ -407,7 +406,7 @@ impl Shard {
     /// Adds a placed stream to the engine, then its consumers in steps, and ends the restore.
     fn take_in(
         &mut self,
-        restore: u64,
+        restore: RestoreId,
         placed: Placed,
         ids: Option<Box<RecentIds>>,
         now: Timestamp,
@@ -473,8 +472,8 @@ impl Shard {
     /// Starts a restored stream and answers, or deletes it again if the restore has failed.
     fn begin_restored(
         &mut self,
-        restore: u64,
-        stream: u64,
+        restore: RestoreId,
+        stream: StreamId,
         outcome: ApiResult<()>,
         now: Timestamp,
         out: &mut dyn Host,
@@ -509,9 +508,9 @@ impl Shard {
     /// Ends a restore: publishes the advisory, and answers the client if there is a reply subject.
     fn end_restore(
         &mut self,
-        id: u64,
+        id: RestoreId,
         reply: &[u8],
-        outcome: Result<u64, ApiError>,
+        outcome: Result<StreamId, ApiError>,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
@@ -544,7 +543,7 @@ impl Shard {
     }
 
     /// Unsubscribes a restore, and removes its unpacked files unless they were moved into place.
-    fn forget_restore(&mut self, id: u64, out: &mut dyn Host) -> Option<Restoring> {
+    fn forget_restore(&mut self, id: RestoreId, out: &mut dyn Host) -> Option<Restoring> {
         let mut restoring = self.restores.remove(&id)?;
         self.schedule.forget(Asset::Restore(id));
         out.unsubscribe_all(Target::Restore(id));

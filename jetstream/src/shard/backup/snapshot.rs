@@ -30,7 +30,7 @@ use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{Progress, Runnable};
 use crate::shard::scheduler::store_queue;
 use crate::shard::timers::Asset;
-use crate::shard::{ClientId, Delivery, Host, Level, Outgoing, Shard, Target};
+use crate::shard::{Delivery, Host, Level, Outgoing, Shard, SnapshotId, StreamId, Target, Watcher};
 use crate::store;
 use crate::store::Store;
 use crate::store::error::StoreResult;
@@ -147,7 +147,7 @@ impl<'a> End<'a> {
 
 /// A snapshot being sent.
 pub(crate) struct Snapshot {
-    stream: u64,
+    stream: StreamId,
     /// Where removed messages are kept; `None` if they are not.
     dir: Option<PathBuf>,
     /// The stream's count of removed bytes when the snapshot began.
@@ -326,7 +326,7 @@ impl Shard {
     }
 
     /// Sets the consumers that the next backups of a stream take from other servers.
-    pub fn set_remote_consumers(&mut self, stream: u64, consumers: Vec<ConsumerBackup>) {
+    pub fn set_remote_consumers(&mut self, stream: StreamId, consumers: Vec<ConsumerBackup>) {
         if let Some(entry) = self.streams.get_mut(&stream) {
             entry.remote_consumers = consumers;
         }
@@ -337,7 +337,7 @@ impl Shard {
         request: &Request<'_>,
         body: Body<SnapshotRequest>,
         out: &mut dyn Host,
-    ) -> ApiResult<(u64, SnapshotRequest, Allowance)> {
+    ) -> ApiResult<(StreamId, SnapshotRequest, Allowance)> {
         self.admit(request)?;
         if is_empty(request.body) {
             return Err(ErrorKind::BadRequest.into());
@@ -377,7 +377,7 @@ impl Shard {
                 .for_each(|it| captured.add(it));
             return self.take_archive(request, id, requested, (allowance, captured), now, out);
         }
-        let mut left = entry.consumer_ids.values().copied().collect::<Vec<u64>>().into_iter();
+        let mut left = entry.consumer_ids.values().copied().collect::<Vec<_>>().into_iter();
         let mut captured = Some(captured);
         self.suspend(id, store_queue::Phase::Starting);
         let step = move |shard: &mut Shard, _, _: &mut dyn Host| {
@@ -404,7 +404,7 @@ impl Shard {
     fn take_archive(
         &mut self,
         request: &Request<'_>,
-        id: u64,
+        id: StreamId,
         requested: SnapshotRequest,
         (allowance, mut consumers): (Allowance, Captured),
         now: Timestamp,
@@ -459,7 +459,7 @@ impl Shard {
     fn add_snapshot(
         &mut self,
         request: &Request<'_>,
-        stream: u64,
+        stream: StreamId,
         requested: SnapshotRequest,
         taken: Taken,
         now: Timestamp,
@@ -478,11 +478,11 @@ impl Shard {
             out.log(Level::Warn, &format!("Snapshot of stream {label} failed: {error}"));
             ErrorKind::StreamSnapshot.with(error)
         })?;
-        let id = self.next_id();
+        let id = self.next_id(SnapshotId::new);
         let (chunk_bytes, free_slots) = sizes(&requested);
         let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}", self.random.id());
         let acks = format!("{ack_prefix}.>");
-        out.subscribe(request.account, ClientId(stream), &acks, None, Target::SnapshotAck(id));
+        out.subscribe(request.account, stream.client(), &acks, None, Target::SnapshotAck(id));
         let removed_before =
             self.streams.get(&stream).map_or(0, |entry| entry.stream.removed_bytes());
         let snapshot = Snapshot {
@@ -526,7 +526,7 @@ impl Shard {
     }
 
     /// Runs one turn of a snapshot.
-    pub(crate) fn send_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn send_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.queued = false;
         match snapshot.phase {
@@ -536,7 +536,7 @@ impl Shard {
         }
     }
 
-    fn announce_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn announce_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         let state = std::mem::take(&mut snapshot.state);
         let (account, name) = (snapshot.account.clone(), snapshot.name.clone());
@@ -546,7 +546,7 @@ impl Shard {
         let to = Delivery { subject: &subject, queue: None };
         // Wait for a subscription to exactly this subject: clients with a wildcard subscription for all their replies
         // add a literal one after the response to their request arrives.
-        if out.watch(&account, Some(to), id) {
+        if out.watch(&account, Some(to), Watcher::Snapshot(id)) {
             self.start_sending(id, now);
         } else if let Some(snapshot) = self.snapshots.get_mut(&id) {
             snapshot.phase = Phase::Interest;
@@ -555,7 +555,7 @@ impl Shard {
         }
     }
 
-    fn start_sending(&mut self, id: u64, now: Timestamp) {
+    fn start_sending(&mut self, id: SnapshotId, now: Timestamp) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.phase = Phase::Sending;
         snapshot.deadline = Some(now.saturating_add(ACK_WAIT));
@@ -563,7 +563,7 @@ impl Shard {
         self.queue_snapshot(id);
     }
 
-    fn queue_snapshot(&mut self, id: u64) {
+    fn queue_snapshot(&mut self, id: SnapshotId) {
         if let Some(snapshot) = self.snapshots.get_mut(&id)
             && snapshot.phase == Phase::Sending
             && snapshot.free_slots > 0
@@ -576,7 +576,7 @@ impl Shard {
     }
 
     /// Queues a job that reads chunks for the free slots.
-    fn read_chunks(&mut self, id: u64) {
+    fn read_chunks(&mut self, id: SnapshotId) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.reading = true;
         let at_once = (TURN_BYTES / snapshot.chunk_bytes).max(1);
@@ -591,7 +591,7 @@ impl Shard {
     }
 
     /// Sends the chunks that were read.
-    fn send_chunks(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn send_chunks(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.reading = false;
         let (chunks, error) = {
@@ -599,7 +599,7 @@ impl Shard {
             (std::mem::take(&mut parts.chunks), parts.error.take())
         };
         let to = snapshot.deliver_subject.as_bytes();
-        let from = ClientId(snapshot.stream);
+        let from = snapshot.stream.client();
         let mut is_last = false;
         for chunk in &chunks {
             let message = Outgoing::plain(to, chunk);
@@ -627,7 +627,7 @@ impl Shard {
     }
 
     /// Frees a slot after a chunk was acknowledged.
-    pub(crate) fn snapshot_acked(&mut self, id: u64) {
+    pub(crate) fn snapshot_acked(&mut self, id: SnapshotId) {
         if let Some(snapshot) = self.snapshots.get_mut(&id) {
             snapshot.free_slots = snapshot.free_slots.saturating_add(1);
             self.queue_snapshot(id);
@@ -637,7 +637,7 @@ impl Shard {
     /// Handles a change of interest in the deliver subject.
     pub(crate) fn snapshot_interest(
         &mut self,
-        id: u64,
+        id: SnapshotId,
         active: bool,
         now: Timestamp,
         out: &mut dyn Host,
@@ -656,7 +656,7 @@ impl Shard {
     }
 
     /// Handles a snapshot's deadline.
-    pub(crate) fn tick_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn tick_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         if snapshot.deadline.is_none_or(|deadline| deadline > now) {
             return self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
@@ -676,7 +676,12 @@ impl Shard {
     }
 
     /// Aborts the snapshots of a removed stream.
-    pub(crate) fn abort_snapshots_of(&mut self, stream: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn abort_snapshots_of(
+        &mut self,
+        stream: StreamId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         let of_stream = self.snapshots.iter().filter(|(_, snapshot)| snapshot.stream == stream);
         for id in of_stream.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.end_snapshot(id, End::Failed("stream closed"), now, out);
@@ -685,7 +690,12 @@ impl Shard {
 
     /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow client must not fill
     /// the disk. Over the limit, ends the snapshot on this shard that keeps the most.
-    pub(crate) fn bound_kept_messages(&mut self, stream: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn bound_kept_messages(
+        &mut self,
+        stream: StreamId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         let Some(entry) = self.streams.get(&stream) else { return };
         let Some(state) = self.accounts.get(&entry.account) else { return };
         let config = entry.stream.config();
@@ -722,17 +732,17 @@ impl Shard {
     }
 
     /// Ends a snapshot with an empty message that carries the status.
-    fn end_snapshot(&mut self, id: u64, end: End<'_>, now: Timestamp, out: &mut dyn Host) {
+    fn end_snapshot(&mut self, id: SnapshotId, end: End<'_>, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.remove(&id) else { return };
         self.schedule.forget(Asset::Snapshot(id));
         out.unsubscribe_all(Target::SnapshotAck(id));
-        out.watch(&snapshot.account, None, id);
+        out.watch(&snapshot.account, None, Watcher::Snapshot(id));
         // A receiver that got no whole chunk expects no status.
         let is_small = matches!(end, End::Complete) && snapshot.chunks == 0;
         let header = if is_small { String::new() } else { end.header() };
         let to = snapshot.deliver_subject.as_bytes();
         let message = Outgoing { header: header.as_bytes(), ..Outgoing::plain(to, b"") };
-        out.send(&snapshot.account, ClientId(snapshot.stream), message);
+        out.send(&snapshot.account, snapshot.stream.client(), message);
         let Snapshot { account, name, dir, bytes, started, client, .. } = snapshot;
         if let Some(dir) = dir {
             self.stop_keeping(&account, dir);

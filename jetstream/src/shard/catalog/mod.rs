@@ -21,6 +21,7 @@ use super::accounts::usage::{Bytes, ServerUsage};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
 use crate::overlaps::have_collision;
+use crate::shard::GlobalStreamId;
 use crate::stream::context::{BatchCount, Overhead};
 use crate::util::work_counter;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,9 +78,9 @@ struct AccountStreams {
     by_name: BTreeMap<String, Assignment>,
     /// The subjects that streams are subscribed to, with the keys of the streams. Shards add and remove them a
     /// bounded part at a time, so a stream that is gone may still have some here.
-    subjects: GenericSublist<u64>,
+    subjects: GenericSublist<GlobalStreamId>,
     /// The keys of the streams that run.
-    running: BTreeSet<u64>,
+    running: BTreeSet<GlobalStreamId>,
     /// Streams whose configurations have subjects that `subjects` may lack.
     unindexed: BTreeSet<String>,
 }
@@ -87,7 +88,7 @@ struct AccountStreams {
 struct Assignment {
     config: StreamConfig,
     /// Its key in the subject index, once it runs.
-    key: Option<u64>,
+    key: Option<GlobalStreamId>,
     /// The stream is offline, and reserves no bytes on the server.
     is_offline: bool,
 }
@@ -245,7 +246,7 @@ impl Assignments {
     }
 
     /// Records that a shard runs the stream and indexes its subjects under `key`.
-    pub(super) fn start(&mut self, account: &str, config: &StreamConfig, key: u64) {
+    pub(super) fn start(&mut self, account: &str, config: &StreamConfig, key: GlobalStreamId) {
         self.assign(account, config);
         let Some(streams) = self.accounts.get_mut(account) else { return };
         if let Some(assignment) = streams.by_name.get_mut(&config.name) {
@@ -269,7 +270,7 @@ impl Assignments {
     }
 
     /// Indexes a subject that a stream has subscribed to.
-    pub(super) fn index_subject(&mut self, account: &str, key: u64, subject: &str) {
+    pub(super) fn index_subject(&mut self, account: &str, key: GlobalStreamId, subject: &str) {
         if let Some(streams) = self.accounts.get_mut(account) {
             // Streams subscribe only to subjects that the index accepts.
             let _ = streams.subjects.insert(subject.as_bytes(), key);
@@ -277,7 +278,12 @@ impl Assignments {
     }
 
     /// Removes subjects from the index that a stream has unsubscribed from.
-    pub(super) fn forget_subjects(&mut self, account: &str, key: u64, subjects: &[String]) {
+    pub(super) fn forget_subjects(
+        &mut self,
+        account: &str,
+        key: GlobalStreamId,
+        subjects: &[String],
+    ) {
         let Some(streams) = self.accounts.get_mut(account) else { return };
         for subject in subjects {
             // A subject that was not indexed needs no removal.
@@ -301,7 +307,7 @@ impl Assignments {
     fn check_overlap(&self, account: &str, config: &StreamConfig) -> Result<(), ApiError> {
         let Some(streams) = self.accounts.get(account) else { return Ok(()) };
         let own = streams.by_name.get(&config.name).and_then(|found| found.key);
-        let is_ignored = |key: &u64| own == Some(*key) || !streams.running.contains(key);
+        let is_ignored = |key: &GlobalStreamId| own == Some(*key) || !streams.running.contains(key);
         let mut left = MAX_EXAMINED;
         let is_free = |subject: &String| {
             streams.subjects.overlapping_within(subject.as_bytes(), &mut left, is_ignored)

@@ -4,10 +4,10 @@
 //! another thread runs; data stored meanwhile waits for the next job. A consumer's state is written in
 //! the same way.
 
-use super::pending_replies::{PendingReply, SyncTarget, take_due};
+use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use crate::config::{PersistMode, StorageType};
 use crate::shard::scheduler::job::{Flush, Job};
-use crate::shard::{Commit, Host, Shard};
+use crate::shard::{Commit, ConsumerId, Host, Shard, StreamId};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ pub(crate) struct SyncState {
 }
 
 /// The directory from which entries were removed: its account, and the removal that replies wait for.
-pub(super) type Vacated = (String, u64);
+pub(super) type Vacated = (String, RemovalId);
 
 /// What the next commit has to write.
 ///
@@ -45,32 +45,32 @@ pub(super) type Vacated = (String, u64);
 /// The end of either adds it.
 #[derive(Default)]
 pub(crate) struct GroupCommit {
-    dirty: Vec<u64>,
+    dirty: Vec<StreamId>,
     /// Consumers whose states are to be written at once, because replies wait for that.
-    hurried: Vec<u64>,
+    hurried: Vec<ConsumerId>,
     /// Directories from which entries were removed.
     vacated: BTreeMap<PathBuf, Vacated>,
     /// Streams with acknowledged data that is not durable yet, and when to sync them.
-    unsynced: BTreeSet<u64>,
+    unsynced: BTreeSet<StreamId>,
     sync_at: Option<Timestamp>,
 }
 
 impl GroupCommit {
-    pub fn mark_dirty(&mut self, id: u64, state: &mut SyncState) {
+    pub fn mark_dirty(&mut self, id: StreamId, state: &mut SyncState) {
         if !std::mem::replace(&mut state.is_dirty, true) && state.job != SyncJob::Awaited {
             self.dirty.push(id);
         }
     }
 
     /// Adds a stream again that a commit has skipped because it was busy.
-    pub fn requeue(&mut self, id: u64, state: &SyncState) {
+    pub fn requeue(&mut self, id: StreamId, state: &SyncState) {
         if state.is_dirty && state.job != SyncJob::Awaited && !self.dirty.contains(&id) {
             self.dirty.push(id);
         }
     }
 
     /// Records the end of a stream's job. `is_behind` means that another sync is needed.
-    fn end_sync(&mut self, id: u64, state: &mut SyncState, is_behind: bool) {
+    fn end_sync(&mut self, id: StreamId, state: &mut SyncState, is_behind: bool) {
         let was_listed = state.is_dirty && state.job != SyncJob::Awaited;
         (state.job, state.is_dirty) = (SyncJob::None, state.is_dirty || is_behind);
         if state.is_dirty && !was_listed {
@@ -79,23 +79,23 @@ impl GroupCommit {
     }
 
     /// Has the next commit write a consumer's state.
-    pub fn hurry(&mut self, consumer: u64) {
+    pub fn hurry(&mut self, consumer: ConsumerId) {
         self.hurried.push(consumer);
     }
 
     /// Has the next commit sync a directory. Returns the removal that all its entries share until then.
-    pub(super) fn vacate(&mut self, dir: PathBuf, new: impl FnOnce() -> Vacated) -> u64 {
+    pub(super) fn vacate(&mut self, dir: PathBuf, new: impl FnOnce() -> Vacated) -> RemovalId {
         self.vacated.entry(dir).or_insert_with(new).1
     }
 
     /// Has a stream synced at `at`, or with the streams that wait already.
-    fn sync_later(&mut self, id: u64, at: Timestamp) {
+    fn sync_later(&mut self, id: StreamId, at: Timestamp) {
         self.unsynced.insert(id);
         self.sync_at.get_or_insert(at);
     }
 
     /// Takes those streams, if their time has come.
-    fn take_late(&mut self, now: Timestamp) -> BTreeSet<u64> {
+    fn take_late(&mut self, now: Timestamp) -> BTreeSet<StreamId> {
         let is_due = self.sync_at.take_if(|at| *at <= now).is_some();
         if is_due { std::mem::take(&mut self.unsynced) } else { BTreeSet::new() }
     }
@@ -178,7 +178,7 @@ impl Shard {
     }
 
     /// Sends the replies that waited for a stream. `is_behind` means that another sync is needed.
-    pub(crate) fn release_of_stream(&mut self, id: u64, is_behind: bool, out: &mut dyn Host) {
+    pub(crate) fn release_of_stream(&mut self, id: StreamId, is_behind: bool, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if !entry.responses.is_empty() && entry.subject_changes.is_none() {
             let failed = entry.stream.write_error().map(ToString::to_string);
@@ -223,7 +223,7 @@ impl Shard {
     }
 
     /// Handles a stream's finished sync.
-    fn end_sync(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn end_sync(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let is_behind = entry.stream.end_sync();
         entry.is_new = false;
@@ -234,14 +234,14 @@ impl Shard {
     }
 
     /// Handles a finished write of a consumer's state.
-    fn end_write(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn end_write(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
         let written = self.with_consumer(id, now, out, |entry, _| entry.consumer.end_write());
         let failed = written.and_then(Result::err).map(|error| error.to_string());
         self.release_of_consumer(id, failed.as_deref(), out);
     }
 
     /// Sends the replies that waited for a consumer to be written.
-    fn release_of_consumer(&mut self, id: u64, failed: Option<&str>, out: &mut dyn Host) {
+    fn release_of_consumer(&mut self, id: ConsumerId, failed: Option<&str>, out: &mut dyn Host) {
         let Some(entry) = self.streams.consumer_mut(id) else { return };
         if entry.responses.is_empty() {
             return;
@@ -265,14 +265,14 @@ impl Shard {
     }
 
     /// Wakes the consumers that waited for more of a stream to become deliverable.
-    pub(crate) fn wake_waiting(&mut self, id: u64) {
+    pub(crate) fn wake_waiting(&mut self, id: StreamId) {
         if let Some(entry) = self.streams.get_mut(&id) {
             self.ready.wake(&mut entry.parked);
         }
     }
 
     /// Starts writing a consumer's state, if that is due.
-    pub(crate) fn write_consumer(&mut self, id: u64, now: Timestamp) {
+    pub(crate) fn write_consumer(&mut self, id: ConsumerId, now: Timestamp) {
         if let Some(entry) = self.streams.consumer_mut(id)
             && let Some(disk) = entry.consumer.start_write(now)
         {
@@ -303,12 +303,12 @@ mod tests {
         for (job, listed_at_once) in [(SyncJob::Background, true), (SyncJob::Awaited, false)] {
             let (mut commits, mut state) =
                 (GroupCommit::default(), SyncState { is_dirty: false, job });
-            commits.mark_dirty(1, &mut state);
-            commits.mark_dirty(1, &mut state);
-            commits.requeue(1, &state);
+            commits.mark_dirty(StreamId::new(1), &mut state);
+            commits.mark_dirty(StreamId::new(1), &mut state);
+            commits.requeue(StreamId::new(1), &state);
             assert_eq!(commits.dirty.len(), usize::from(listed_at_once));
-            commits.end_sync(1, &mut state, true);
-            assert_eq!(commits.dirty, [1]);
+            commits.end_sync(StreamId::new(1), &mut state, true);
+            assert_eq!(commits.dirty, [StreamId::new(1)]);
         }
     }
 
@@ -317,7 +317,7 @@ mod tests {
         for is_behind in [false, true] {
             let mut commits = GroupCommit::default();
             commits.end_sync(
-                1,
+                StreamId::new(1),
                 &mut SyncState { is_dirty: false, job: SyncJob::Awaited },
                 is_behind,
             );
@@ -328,10 +328,10 @@ mod tests {
     #[test]
     fn late_syncs_share_the_first_deadline() {
         let (mut commits, at) = (GroupCommit::default(), Timestamp::from_nanos);
-        commits.sync_later(1, at(10));
-        commits.sync_later(2, at(20));
+        commits.sync_later(StreamId::new(1), at(10));
+        commits.sync_later(StreamId::new(2), at(20));
         assert!(commits.take_late(at(9)).is_empty());
-        assert_eq!(commits.take_late(at(10)), BTreeSet::from([1, 2]));
+        assert_eq!(commits.take_late(at(10)), BTreeSet::from([StreamId::new(1), StreamId::new(2)]));
         assert_eq!(commits.deadline(), None);
     }
 }

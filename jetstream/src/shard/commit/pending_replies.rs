@@ -13,8 +13,9 @@ use crate::disk::{DiskJob, hide_dir};
 use crate::shard::api::dispatch::ApiResponse;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
-use crate::shard::{ById, Level};
-use crate::shard::{ClientId, Commit, Host, Outgoing, Shard};
+use crate::shard::{
+    ById, ClientId, Commit, ConsumerId, GroupId, Host, Level, Outgoing, Shard, StreamId,
+};
 use crate::util::clock::ClockStep;
 use crate::util::meter::{Charge, Meter};
 use crate::util::time::Timestamp;
@@ -26,19 +27,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use thin_vec::ThinVec;
 
+/// A removal from the disk that is not durable yet.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
+pub(crate) struct RemovalId(u64);
+
 /// What a reply waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SyncTarget {
     /// A stream that was created or updated.
-    Stream(u64),
+    Stream(StreamId),
     /// A stream from which messages were removed.
-    Messages(u64),
+    Messages(StreamId),
     /// A consumer that was changed.
-    Consumer(u64),
+    Consumer(ConsumerId),
     /// A consumer that was created; it starts delivering after the reply is sent.
-    Creation(u64),
+    Creation(ConsumerId),
     /// The removal of a stream or a consumer.
-    Removal(u64),
+    Removal(RemovalId),
 }
 
 /// The number of jobs after which a change is durable: the first may have started before the change.
@@ -62,9 +67,9 @@ pub(crate) struct PendingReply {
     /// The reply reports removed messages.
     pub removes: bool,
     /// The consumer that starts delivering once this answer is sent.
-    announces: Option<u64>,
+    announces: Option<ConsumerId>,
     /// If set, this is not a reply but a mark that tells the cluster that all earlier changes are durable.
-    mark: Option<u64>,
+    mark: Option<GroupId>,
     /// Counts it in [`PendingReplies`] while it is held.
     _charge: Option<Charge>,
 }
@@ -121,7 +126,7 @@ impl PendingReply {
     }
 
     /// Turns the reply into a mark, which is reached once removals are durable too.
-    pub fn into_mark(self, mark: u64) -> PendingReply {
+    pub fn into_mark(self, mark: GroupId) -> PendingReply {
         PendingReply { jobs: JOBS_OF_REMOVAL, mark: Some(mark), ..self }
     }
 
@@ -190,8 +195,8 @@ pub(crate) struct PendingReplies {
     /// The sum of all streams' acknowledgements that wait for a sync.
     publish_acks: usize,
     /// The replies that wait for each removal from the disk.
-    removals: ById<ThinVec<PendingReply>>,
-    last_removal: u64,
+    removals: ById<RemovalId, ThinVec<PendingReply>>,
+    last_removal: RemovalId,
     /// In the order in which they are due.
     delayed: VecDeque<Delayed>,
 }
@@ -212,8 +217,8 @@ impl PendingReplies {
         self.publish_acks = (self.publish_acks + count).saturating_sub(before);
     }
 
-    fn begin_removal(&mut self) -> u64 {
-        self.last_removal += 1;
+    fn begin_removal(&mut self) -> RemovalId {
+        self.last_removal.0 += 1;
         self.removals.insert(self.last_removal, ThinVec::new());
         self.last_removal
     }

@@ -3,7 +3,7 @@
 use super::paths;
 use crate::config::{ConsumerMeta, StreamMeta};
 use crate::disk::remove_dir_if_exists;
-use crate::shard::{Host, Level, Shard, StreamEntry};
+use crate::shard::{Host, Level, Shard, StreamEntry, StreamKey};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,11 +26,11 @@ impl Shard {
     }
 
     /// The accounts and names of the streams that have a directory.
-    pub fn stored_stream_names(&self) -> Vec<(String, String)> {
+    pub fn stored_stream_names(&self) -> Vec<StreamKey> {
         let store = &self.settings.store_dir;
         let of_account = |account: String| {
             let streams = self.subdirectories(&paths::streams(store, &account));
-            streams.map(move |stream| (account.clone(), stream))
+            streams.map(move |stream| StreamKey::new(&account, &stream))
         };
         self.subdirectories(store).flat_map(of_account).collect()
     }
@@ -60,7 +60,7 @@ impl Shard {
 
     /// The stored configuration of a stream, if it can be read.
     pub fn stored_stream(&self, account: &str, stream: &str) -> Option<StreamMeta> {
-        if let Some(meta) = self.created_ahead.get(&(account.to_owned(), stream.to_owned())) {
+        if let Some(meta) = self.created_ahead.get(&StreamKey::new(account, stream)) {
             return Some(meta.clone());
         }
         let dir = Some(self.stream_dir(account, stream)).filter(|dir| self.disk.exists(dir))?;

@@ -10,6 +10,7 @@ use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::scheduler::store_queue::Phase;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::disk::remove_dir_if_exists;
+use crate::shard::StreamId;
 use crate::store::error::StoreError;
 use crate::text;
 use crate::util::time::Timestamp;
@@ -36,7 +37,7 @@ pub(crate) struct Recovery {
 }
 
 struct Starting {
-    id: u64,
+    id: StreamId,
     path: PathBuf,
     consumers: std::vec::IntoIter<StoredConsumer>,
     messages: u64,
@@ -209,7 +210,7 @@ impl Shard {
     /// Completes the atomic batch that a stream was committing when the server stopped, and drops other ones.
     pub(super) fn finish_batches(
         &mut self,
-        id: u64,
+        id: StreamId,
         dir: &Path,
         now: Timestamp,
         out: &mut dyn Host,
@@ -224,7 +225,7 @@ impl Shard {
     }
 
     /// Starts a stream once its consumers are recovered.
-    pub(super) fn begin_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn begin_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         self.release_opened(id, now, out);
         self.resume(id);
         if let Some(entry) = self.streams.get_mut(&id) {
@@ -238,7 +239,7 @@ impl Shard {
     /// be removed.
     fn finish_batch(
         &mut self,
-        id: u64,
+        id: StreamId,
         batches: &Path,
         now: Timestamp,
         out: &mut dyn Host,
@@ -266,7 +267,7 @@ impl Shard {
 
     pub(super) fn recover_consumer(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         found: StoredConsumer,
         opened: &mut Opened,
         now: Timestamp,

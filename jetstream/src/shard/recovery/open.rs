@@ -13,8 +13,9 @@ use crate::config::{StorageType, StreamConfig, StreamMeta};
 use crate::disk::{SharedDisk, remove_dir_if_exists};
 use crate::shard::catalog::Catalog;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::{AccountSpec, ParallelFor, Secrets, Settings, Shard, ShardId};
-use crate::shard::{Level, TaskEvent};
+use crate::shard::{
+    AccountSpec, Level, ParallelFor, Secrets, Settings, Shard, ShardId, StreamKey, TaskEvent,
+};
 use crate::util::time::{DateTime, Timestamp};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -128,7 +129,7 @@ impl Shard {
         is_replica: bool,
         now: Timestamp,
     ) -> bool {
-        let key = (account.to_owned(), config.name.clone());
+        let key = StreamKey::new(account, &config.name);
         let dir = self.stream_dir(account, &config.name);
         // A reset of the meta state forgets the change for which the files were created.
         let is_stale = |meta: &StreamMeta| meta.created != created || meta.config != *config;
@@ -171,12 +172,12 @@ impl Shard {
     fn start_opening(
         &mut self,
         class: JobClass,
-        key: (String, String),
+        key: StreamKey,
         open: impl FnOnce() -> Opened + Send + 'static,
     ) {
         self.opening.insert(key.clone(), None);
-        self.spawn(class, &key.0.clone(), open, |shard, opened, _, _| {
-            shard.for_cluster.tasks.push_back(TaskEvent::Ready(key.0.clone(), key.1.clone()));
+        self.spawn(class, &key.account.clone(), open, |shard, opened, _, _| {
+            shard.for_cluster.tasks.push_back(TaskEvent::Ready(key.clone()));
             shard.opening.insert(key, Some(opened));
         });
     }
@@ -188,7 +189,7 @@ impl Shard {
         stream: &str,
         close: impl FnOnce() -> Vec<String> + Send + 'static,
     ) {
-        let key = (account.to_owned(), stream.to_owned());
+        let key = StreamKey::new(account, stream);
         self.opening.insert(key.clone(), None);
         self.spawn(JobClass::Long, account, close, move |shard, warnings, _, out| {
             shard.opening.remove(&key);
@@ -198,17 +199,17 @@ impl Shard {
 
     /// Whether [`Shard::open_ahead`] is creating a stream that is not hosted yet.
     pub fn is_created_ahead(&self, account: &str, stream: &str) -> bool {
-        self.created_ahead.contains_key(&(account.to_owned(), stream.to_owned()))
+        self.created_ahead.contains_key(&StreamKey::new(account, stream))
     }
 
     /// Whether a task has the files of a stream that does not run: it opens or closes them.
     pub fn is_opening(&self, account: &str, stream: &str) -> bool {
-        self.opening.get(&(account.to_owned(), stream.to_owned())).is_some_and(Option::is_none)
+        self.opening.get(&StreamKey::new(account, stream)).is_some_and(Option::is_none)
     }
 
     /// Takes what [`Shard::open_ahead`] has opened.
     pub(crate) fn take_opened(&mut self, account: &str, stream: &str) -> Option<Opened> {
-        let key = (account.to_owned(), stream.to_owned());
+        let key = StreamKey::new(account, stream);
         self.opening.get(&key)?.as_ref()?;
         self.created_ahead.remove(&key);
         self.opening.remove(&key)?

@@ -3,18 +3,19 @@
 //! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
 
 use crate::config::{AckPolicy, ConsumerConfig, StorageType};
-use crate::consumer::store::ConsumerStore;
-use crate::consumer::store::codec;
 use crate::consumer::store::state::ConsumerState;
+use crate::consumer::store::{ConsumerStore, codec};
 use crate::consumer::{AlwaysInterested, Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
 use crate::shard::assets::consumers::unsubscribe;
 use crate::shard::assets::retention::Release;
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::recovery::files::open_consumer;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::scheduler::store_jobs::Moment;
-use crate::shard::{ClientId, ConsumerEntry, Handover, Host, Level, Outgoing, Shard, StreamEntry};
+use crate::shard::scheduler::store_jobs::{Cost, Moment};
+use crate::shard::{
+    ConsumerEntry, ConsumerId, GroupId, Handover, Host, JobId, Level, Outgoing, Shard, StreamEntry,
+    StreamId, StreamKey,
+};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::stream::Stream;
@@ -37,15 +38,15 @@ const ENTRY_BYTES: usize = 4;
 /// The result of a task that the cluster has asked for.
 pub enum TaskEvent {
     /// See [`Shard::spawn_encode`].
-    Encoded(u64, Vec<u8>),
+    Encoded(GroupId, Vec<u8>),
     /// See [`Shard::spawn_state_decoding`].
-    Decoded(u64, DecodedState),
+    Decoded(JobId, DecodedState),
     /// The consumer with this id could not find its start: see [`Shard::lead_consumer`].
-    NotLed(u64, StoreError),
+    NotLed(ConsumerId, StoreError),
     /// Whether the task of [`Shard::save_consumer`] or [`Shard::write_for_stream`] has succeeded.
-    Saved(u64, bool),
+    Saved(GroupId, bool),
     /// A task has ended that a change of the assignments of this account's stream waits for.
-    Ready(String, String),
+    Ready(StreamKey),
 }
 
 /// A consumer's snapshot, decoded.
@@ -173,7 +174,7 @@ impl Shard {
     /// When reading messages to find the consumer's start fails.
     pub fn lead_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         leads: bool,
         now: Timestamp,
         out: &mut dyn Host,
@@ -200,8 +201,8 @@ impl Shard {
     }
 
     /// Starts a task for the next elected consumer of a stream that must search for its start. Returns whether it did.
-    pub(crate) fn spawn_start(&mut self, stream: u64, now: Timestamp) -> bool {
-        let is_elected = |engine: &Shard, id: u64| {
+    pub(crate) fn spawn_start(&mut self, stream: StreamId, now: Timestamp) -> bool {
+        let is_elected = |engine: &Shard, id: ConsumerId| {
             let entry = engine.streams.consumer(id);
             entry.is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
         };
@@ -241,7 +242,7 @@ impl Shard {
     /// Returns the function that creates a replica anew, as leader or follower, from its committed state.
     fn successor_of(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         leads: bool,
         now: Timestamp,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
@@ -267,7 +268,7 @@ impl Shard {
     /// Puts the result of [`Shard::successor_of`] in place.
     fn replace_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         mut consumer: Consumer,
         now: Timestamp,
         out: &mut dyn Host,
@@ -301,24 +302,24 @@ impl Shard {
     }
 
     /// Tells the clients of pull requests that a former leader held to ask again.
-    pub fn end_requests(&self, id: u64, replies: &[Bytes], out: &mut dyn Host) {
+    pub fn end_requests(&self, id: ConsumerId, replies: &[Bytes], out: &mut dyn Host) {
         let Some(entry) = self.streams.consumer(id) else { return };
         let Some(stream) = self.streams.get(&entry.stream) else { return };
         for reply in replies {
             let status = Outgoing { header: LEADERSHIP_CHANGE, ..Outgoing::plain(reply, b"") };
-            out.send(&stream.account, ClientId(entry.stream), status);
+            out.send(&stream.account, entry.stream.client(), status);
         }
     }
 
     /// The operations that a consumer's leader proposes. The cluster must propose all, or end the leadership.
-    pub fn take_consumer_proposals(&mut self, id: u64) -> Vec<ConsumerOp> {
+    pub fn take_consumer_proposals(&mut self, id: ConsumerId) -> Vec<ConsumerOp> {
         let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
         unsent.map(|unsent| std::mem::take(&mut unsent.proposals)).unwrap_or_default()
     }
 
     /// Whether no client would notice if a consumer's proposals were committed a little later. Those that remove
     /// messages from the stream are noticed.
-    pub fn proposals_can_wait(&self, id: u64) -> bool {
+    pub fn proposals_can_wait(&self, id: ConsumerId) -> bool {
         self.streams.consumer(id).is_some_and(|entry| {
             entry.unsent.as_deref().is_some_and(Unsent::can_wait)
                 && self.stream(entry.stream).is_some_and(|stream| !stream.removes_acknowledged())
@@ -326,18 +327,18 @@ impl Shard {
     }
 
     /// Whether a pull request has arrived for a consumer since the last call.
-    pub fn take_new_requests(&mut self, id: u64) -> bool {
+    pub fn take_new_requests(&mut self, id: ConsumerId) -> bool {
         let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
         unsent.is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
     }
 
     /// The reply subjects of the pull requests that a consumer has not finished.
-    pub fn open_requests(&self, id: u64) -> Vec<Bytes> {
+    pub fn open_requests(&self, id: ConsumerId) -> Vec<Bytes> {
         self.streams.consumer(id).map(|entry| entry.open_requests()).unwrap_or_default()
     }
 
     /// The name, creation time and configuration of a stream's consumers, except those of mirrors and sources.
-    pub fn running_consumers(&self, stream: u64) -> Vec<(String, DateTime, ConsumerConfig)> {
+    pub fn running_consumers(&self, stream: StreamId) -> Vec<(String, DateTime, ConsumerConfig)> {
         let public = self.streams.get(&stream).into_iter().flat_map(StreamEntry::public_consumers);
         public
             .map(|found| (found.name().to_owned(), found.created(), found.config().clone()))
@@ -347,7 +348,12 @@ impl Shard {
     /// Writes a replica's configuration to its directory, if its stream has interest or work-queue retention. This
     /// server reads the configuration from the meta group. But a reference server that takes over the directory reads
     /// it there before it hears from that group, and would empty an interest stream that seems to have no consumers.
-    pub(crate) fn store_replica_config(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn store_replica_config(
+        &mut self,
+        id: ConsumerId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         let Some(stream) = self.stream_of_consumer(id) else { return };
         let is_needed = |found: &Stream| {
             found.removes_acknowledged() && found.config().storage == StorageType::File
@@ -389,14 +395,14 @@ impl Shard {
     }
 
     /// The stream of a consumer.
-    pub fn stream_of_consumer(&self, id: u64) -> Option<u64> {
+    pub fn stream_of_consumer(&self, id: ConsumerId) -> Option<StreamId> {
         self.streams.consumer(id).map(|entry| entry.stream)
     }
 
     /// Applies the operations of a committed entry to a consumer.
     pub fn apply_to_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         ops: &[ConsumerOp],
         now: Timestamp,
         out: &mut dyn Host,
@@ -431,7 +437,7 @@ impl Shard {
     }
 
     /// Requests a stream review after a consumer has skipped messages without acknowledging each of them.
-    fn review_for_consumer(&mut self, id: u64) {
+    fn review_for_consumer(&mut self, id: ConsumerId) {
         let Some(entry) = self.streams.consumer(id) else { return };
         let delivered = entry.consumer.committed_state().map(|state| state.delivered.stream);
         if let Some(stream) = self.streams.of_consumer_mut(id) {
@@ -440,20 +446,20 @@ impl Shard {
     }
 
     /// The account, the stream and the name of a consumer.
-    pub fn place_of_consumer(&self, id: u64) -> Option<(String, String, String)> {
+    pub fn place_of_consumer(&self, id: ConsumerId) -> Option<(String, String, String)> {
         let entry = self.streams.consumer(id)?;
         let stream = self.streams.get(&entry.stream)?;
         Some((stream.account.clone(), stream.name.clone(), entry.consumer.name().to_owned()))
     }
 
     /// Whether a consumer's start has been committed.
-    pub fn knows_consumer(&self, id: u64) -> bool {
+    pub fn knows_consumer(&self, id: ConsumerId) -> bool {
         self.streams.consumer(id).is_some_and(|entry| entry.consumer.committed_state().is_some())
     }
 
     /// Whether a consumer keeps order per key, and has pending messages that the local replica of
     /// its stream has not reached.
-    pub fn lacks_pending_subjects(&self, id: u64) -> bool {
+    pub fn lacks_pending_subjects(&self, id: ConsumerId) -> bool {
         let Some(entry) = self.streams.consumer(id) else { return false };
         let pending = entry.consumer.committed_state().and_then(|it| it.pending.last_key_value());
         entry.consumer.config().max_ack_pending_per_subject().is_some()
@@ -461,7 +467,7 @@ impl Shard {
     }
 
     /// A consumer's committed state, for a snapshot.
-    pub fn state_of_consumer(&mut self, id: u64, now: Timestamp) -> Option<Bytes> {
+    pub fn state_of_consumer(&mut self, id: ConsumerId, now: Timestamp) -> Option<Bytes> {
         let consumer = &mut self.streams.consumer_mut(id)?.consumer;
         let ready = consumer.replace_encoded(None).and_then(|encoded| encoded.get().cloned());
         // An empty state would be mistaken for one that starts at the first message.
@@ -470,7 +476,7 @@ impl Shard {
 
     /// Starts a task that does what [`Shard::state_of_consumer`] does, if the state is large. Returns whether it did;
     /// [`TaskEvent::Encoded`] then follows with `mark`.
-    pub fn spawn_state_encoding(&mut self, id: u64, mark: u64, now: Timestamp) -> bool {
+    pub fn spawn_state_encoding(&mut self, id: ConsumerId, mark: GroupId, now: Timestamp) -> bool {
         let state = self.streams.consumer(id).and_then(|entry| entry.consumer.committed_state());
         let state = state.filter(|state| state.entries() > LARGE_STATE).cloned();
         let Some((state, (account, ..))) =
@@ -486,7 +492,7 @@ impl Shard {
     pub fn spawn_encode(
         &mut self,
         account: String,
-        mark: u64,
+        mark: GroupId,
         encode: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) {
         self.spawn(JobClass::Long, &account, encode, move |engine, encoded, _, _| {
@@ -496,7 +502,7 @@ impl Shard {
 
     /// Starts a task that decodes a consumer's snapshot, if that is large. Returns whether it did;
     /// [`TaskEvent::Decoded`] then follows with `mark`.
-    pub fn spawn_state_decoding(&mut self, id: u64, mark: u64, encoded: &Bytes) -> bool {
+    pub fn spawn_state_decoding(&mut self, id: ConsumerId, mark: JobId, encoded: &Bytes) -> bool {
         let place =
             self.place_of_consumer(id).filter(|_| encoded.len() > LARGE_STATE * ENTRY_BYTES);
         let (Some((account, ..)), encoded) = (place, encoded.clone()) else { return false };
@@ -522,7 +528,7 @@ impl Shard {
     /// When it could not be read, or contradicts itself.
     pub fn restore_consumer_state(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         decoded: DecodedState,
         now: Timestamp,
     ) -> StoreResult<()> {

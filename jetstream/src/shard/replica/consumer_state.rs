@@ -10,7 +10,7 @@ use crate::disk::DiskJob;
 use crate::shard::assets::consumers::unsubscribe;
 use crate::shard::recovery::files::open_consumer;
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{Handover, Host, Shard, TaskEvent};
+use crate::shard::{AssetId, ConsumerId, GroupId, Handover, Host, Shard, StreamId, TaskEvent};
 use crate::store::error::{StoreError, StoreResult};
 use crate::util::time::Timestamp;
 use std::collections::VecDeque;
@@ -23,15 +23,15 @@ const MAX_SAVING: usize = 2;
 #[derive(Default)]
 pub(crate) struct StateWrites {
     /// The consumers whose tasks have not ended.
-    tasks: Vec<u64>,
+    tasks: Vec<ConsumerId>,
     /// The consumer whose conversion has had its task, with its reopened files.
-    result: Option<Box<(u64, StoreResult<ConsumerStore>)>>,
+    result: Option<Box<(ConsumerId, StoreResult<ConsumerStore>)>>,
     /// Jobs that write configurations, by consumer. A task must come after them.
-    writes: VecDeque<(u64, Weak<DiskJob>)>,
+    writes: VecDeque<(ConsumerId, Weak<DiskJob>)>,
 }
 
 impl StateWrites {
-    pub fn record_write(&mut self, consumer: u64, job: &Arc<DiskJob>) {
+    pub fn record_write(&mut self, consumer: ConsumerId, job: &Arc<DiskJob>) {
         while self.writes.front().is_some_and(|(_, job)| job.strong_count() == 0) {
             self.writes.pop_front();
         }
@@ -45,18 +45,18 @@ impl StateWrites {
 
 impl Shard {
     /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
-    pub fn is_saving(&self, id: u64) -> bool {
-        let stream = self.stream_of_consumer(id).unwrap_or(id);
-        let tasks = self.streams.get(&stream).map(|entry| &entry.saving.tasks);
-        tasks.into_iter().flatten().any(|consumer| *consumer == id || stream == id)
+    pub fn is_saving(&self, id: AssetId) -> bool {
+        let entry = self.stream_of(id).and_then(|stream| self.streams.get(&stream));
+        let mut tasks = entry.into_iter().flat_map(|entry| &entry.saving.tasks);
+        tasks.any(|consumer| id.consumer().is_none_or(|id| id == *consumer))
     }
 
     /// Starts a task that writes the state of a replica to the consumer's own files, and then runs
     /// `after_write`; [`TaskEvent::Saved`] follows with `mark`. False while enough such tasks run.
     pub fn save_consumer(
         &mut self,
-        id: u64,
-        mark: u64,
+        id: ConsumerId,
+        mark: GroupId,
         after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
         now: Timestamp,
     ) -> bool {
@@ -65,14 +65,14 @@ impl Shard {
         };
         let entry = self.streams.of_consumer_mut(id);
         entry.is_some_and(|entry| entry.saving.tasks.len() < MAX_SAVING)
-            && !self.is_saving(id)
+            && !self.is_saving(id.into())
             && self.start_saving(id, None, after_write, now, notify).is_ok()
     }
 
     /// Starts a task that stops `former`, writes the committed state of a replica, and opens the files again.
     fn start_saving(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         former: Option<Consumer>,
         after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
         now: Timestamp,
@@ -133,7 +133,7 @@ impl Shard {
     /// When its files cannot be read or written.
     pub fn convert_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         is_replica: bool,
         after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
         now: Timestamp,
@@ -181,7 +181,7 @@ impl Shard {
     /// Replaces a consumer with one on `store`, and returns the former. A replica takes over the former's state.
     fn restart_consumer(
         &mut self,
-        id: u64,
+        id: ConsumerId,
         store: ConsumerStore,
         is_replica: bool,
         now: Timestamp,
@@ -210,9 +210,14 @@ impl Shard {
     }
 
     /// Has another thread drop what may hold a large state.
-    fn spawn_free_for_stream(&mut self, stream: u64, value: impl Send + 'static) {
+    fn spawn_free_for_stream(&mut self, stream: StreamId, value: impl Send + 'static) {
         if let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) {
             self.spawn_free(&account, value);
         }
+    }
+
+    /// The stream itself, or that of a consumer.
+    pub(crate) fn stream_of(&self, id: AssetId) -> Option<StreamId> {
+        id.stream().or_else(|| self.stream_of_consumer(id.consumer()?))
     }
 }

@@ -8,7 +8,9 @@ use crate::api::subjects::{Call, StreamCall};
 use crate::config::StorageType;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{Host, Shard, StreamEntry, TaskEvent};
+use crate::shard::{
+    AssetId, ConsumerId, GroupId, Host, Shard, StreamEntry, StreamId, StreamKey, TaskEvent,
+};
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
@@ -23,13 +25,13 @@ use std::collections::{BTreeSet, VecDeque};
 #[derive(Default)]
 pub(crate) struct ClusterOutbox {
     /// Streams and consumers with proposals.
-    pub proposers: BTreeSet<u64>,
+    pub proposers: BTreeSet<AssetId>,
     /// Inactive consumers.
-    pub unused: VecDeque<u64>,
+    pub unused: VecDeque<ConsumerId>,
     /// Marks of streams, and whether the stream's files are durable up to the mark.
-    pub marks: VecDeque<(u64, bool)>,
+    pub marks: VecDeque<(GroupId, bool)>,
     /// Streams whose committed purge has ended, and how many messages it removed.
-    pub purged: VecDeque<(u64, StoreResult<u64>)>,
+    pub purged: VecDeque<(StreamId, StoreResult<u64>)>,
     /// The results of other tasks.
     pub tasks: VecDeque<TaskEvent>,
     /// The outcome of [`Shard::start_scrub`].
@@ -58,22 +60,22 @@ impl Shard {
     }
 
     /// The streams and consumers that have new proposals since the last call.
-    pub fn take_proposers(&mut self) -> BTreeSet<u64> {
+    pub fn take_proposers(&mut self) -> BTreeSet<AssetId> {
         std::mem::take(&mut self.for_cluster.proposers)
     }
 
     /// A consumer that has been inactive for too long. The meta group deletes it.
-    pub fn take_unused(&mut self) -> Option<u64> {
+    pub fn take_unused(&mut self) -> Option<ConsumerId> {
         self.for_cluster.unused.pop_front()
     }
 
     /// A mark of [`Shard::mark_stream`], and whether the stream's files have everything up to it.
-    pub fn take_reached(&mut self) -> Option<(u64, bool)> {
+    pub fn take_reached(&mut self) -> Option<(GroupId, bool)> {
         self.for_cluster.marks.pop_front()
     }
 
     /// A stream whose [`Shard::purge_committed`] has ended, and how many messages that removed.
-    pub fn take_purged(&mut self) -> Option<(u64, StoreResult<u64>)> {
+    pub fn take_purged(&mut self) -> Option<(StreamId, StoreResult<u64>)> {
         self.for_cluster.purged.pop_front()
     }
 
@@ -83,24 +85,24 @@ impl Shard {
     }
 
     /// Tells the cluster that it can repeat the change of a stream's assignment, or of one of its consumers.
-    pub(crate) fn notify_ready(&mut self, stream: u64) {
+    pub(crate) fn notify_ready(&mut self, stream: StreamId) {
         if let Some(StreamEntry { account, name, .. }) = self.streams.get(&stream) {
-            self.for_cluster.tasks.push_back(TaskEvent::Ready(account.clone(), name.clone()));
+            self.for_cluster.tasks.push_back(TaskEvent::Ready(StreamKey::new(account, name)));
         }
     }
 
     /// A stream, to read its state.
-    pub fn stream(&self, id: u64) -> Option<&Stream> {
+    pub fn stream(&self, id: StreamId) -> Option<&Stream> {
         self.streams.get(&id).map(|entry| &entry.stream)
     }
 
     /// A stream, to take its proposals or to apply committed entries.
-    pub fn replica(&mut self, id: u64) -> Option<&mut Stream> {
+    pub fn replica(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.streams.get_mut(&id).map(|entry| &mut entry.stream)
     }
 
     /// Starts or stops serving the publishers of a stream.
-    pub fn lead_stream(&mut self, id: u64, leads: bool, now: Timestamp, out: &mut dyn Host) {
+    pub fn lead_stream(&mut self, id: StreamId, leads: bool, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.stream.leads() == leads {
             return;
@@ -121,7 +123,7 @@ impl Shard {
     }
 
     /// Whether this server serves the publishers of a stream.
-    pub fn leads_stream(&self, id: u64) -> bool {
+    pub fn leads_stream(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_some_and(|entry| entry.stream.leads())
     }
 
@@ -141,7 +143,7 @@ impl Shard {
     /// When syncing its store fails.
     pub fn replicate_stream(
         &mut self,
-        id: u64,
+        id: StreamId,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> StoreResult<()> {
@@ -160,7 +162,7 @@ impl Shard {
 
     /// Makes a replica that has left its group forget its position in that log. Its next log then begins
     /// with the state of its store, which tells new peers what to fetch.
-    pub fn restart_replica(&mut self, id: u64, now: Timestamp) {
+    pub fn restart_replica(&mut self, id: StreamId, now: Timestamp) {
         let limits = self.queue_limits();
         if let Some(entry) = self.streams.get_mut(&id).filter(|it| it.stream.is_replicated()) {
             entry.stream.replicate(limits, now);
@@ -169,7 +171,7 @@ impl Shard {
 
     /// Starts a task that syncs an unreplicated stream in files, which becomes a replica as soon as that is done. Returns
     /// whether it did; [`TaskEvent::Ready`] then follows. An error shows in [`Shard::replicate_stream`].
-    pub fn spawn_replicate(&mut self, id: u64) -> bool {
+    pub fn spawn_replicate(&mut self, id: StreamId) -> bool {
         let must_sync = |stream: &Stream| {
             !stream.is_replicated()
                 && stream.config().storage == StorageType::File
@@ -185,7 +187,7 @@ impl Shard {
 
     /// Starts a task that syncs a stream in files and, if that succeeds, runs `then`. Returns whether it did;
     /// [`TaskEvent::Ready`] then follows. The store keeps an error.
-    pub fn spawn_sync(&mut self, id: u64, then: impl FnOnce() + Send + 'static) -> bool {
+    pub fn spawn_sync(&mut self, id: StreamId, then: impl FnOnce() + Send + 'static) -> bool {
         let sync = move |store: &mut dyn Store| _ = store.sync().map(|_| then());
         self.stream(id).is_some_and(|stream| stream.config().storage == StorageType::File)
             && self.spawn_on_store(id, Cost::Waits, sync, move |engine, (), _, _| {
@@ -197,8 +199,8 @@ impl Shard {
     /// while the store is busy.
     pub fn write_for_stream(
         &mut self,
-        id: u64,
-        mark: u64,
+        id: StreamId,
+        mark: GroupId,
         write: impl FnOnce() -> bool + Send + 'static,
     ) -> bool {
         self.spawn_on_store(
@@ -213,7 +215,7 @@ impl Shard {
 
     /// Starts a task that repairs a replica; [`Shard::take_repaired`] has the result once the stream
     /// [`can_apply`](Shard::can_apply). Must be called only while it can.
-    pub fn spawn_repair(&mut self, id: u64, repairs: Repairs) {
+    pub fn spawn_repair(&mut self, id: StreamId, repairs: Repairs) {
         let repair = move |store: &mut dyn Store| (repairs.apply_to(store), repairs);
         self.spawn_on_store(
             id,
@@ -232,7 +234,7 @@ impl Shard {
     ///
     /// # Errors
     /// Those of the store.
-    pub fn take_repaired(&mut self, id: u64) -> StoreResult<u64> {
+    pub fn take_repaired(&mut self, id: StreamId) -> StoreResult<u64> {
         match self.streams.get_mut(&id).and_then(|entry| entry.changed.take()).map(|done| *done) {
             Some(Changed::Repaired(result)) => result,
             _ => Ok(0),
@@ -240,7 +242,7 @@ impl Shard {
     }
 
     /// Makes a replica an unreplicated stream.
-    pub fn release_replica(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub fn release_replica(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.stream.stand_alone();
             entry.stream.start(now);
@@ -256,7 +258,7 @@ impl Shard {
     /// Sets a replica's standing, which pauses or resumes its consumers and direct gets.
     pub fn set_replica_status(
         &mut self,
-        id: u64,
+        id: StreamId,
         replica_status: ReplicaStatus,
         out: &mut dyn Host,
     ) {
@@ -272,13 +274,13 @@ impl Shard {
     }
 
     /// The number of consumers of a stream on this server, without those that mirrors and sources read with.
-    pub fn hosted_consumers(&self, id: u64) -> usize {
+    pub fn hosted_consumers(&self, id: StreamId) -> usize {
         self.streams.get(&id).map_or(0, StreamEntry::public_count)
     }
 
     /// Whether committed entries can be applied to a stream now. They cannot while another thread has its store,
     /// or while work that an earlier entry began is unfinished.
-    pub fn can_apply(&self, id: u64) -> bool {
+    pub fn can_apply(&self, id: StreamId) -> bool {
         let is_busy = |entry: &StreamEntry| {
             entry.is_busy() || entry.stream.has_more() || entry.stream.has_rollup()
         };
@@ -286,7 +288,7 @@ impl Shard {
     }
 
     /// Carries out the effects of the entries applied to a stream: acknowledgements, deliveries, proposals.
-    pub fn end_applying(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub fn end_applying(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id).filter(|entry| !entry.is_leased()) else {
             return;
         };
@@ -303,7 +305,7 @@ impl Shard {
     /// When the store fails.
     pub fn remove_committed(
         &mut self,
-        id: u64,
+        id: StreamId,
         sequence: StreamSequence,
         erase: bool,
         now: Timestamp,
@@ -340,7 +342,7 @@ impl Shard {
     /// Starts the task of [`Shard::remove_committed`], unless work of earlier entries is unfinished.
     fn spawn_remove(
         &mut self,
-        id: u64,
+        id: StreamId,
         sequence: StreamSequence,
         erase: bool,
         now: Timestamp,
@@ -362,7 +364,7 @@ impl Shard {
 
     fn remove_in_task(
         &mut self,
-        id: u64,
+        id: StreamId,
         remove: impl FnOnce(&mut dyn Store) -> Changed + Send + 'static,
     ) {
         self.spawn_on_store(id, self.cost_by_size(id), remove, move |engine, removed, _, _| {
@@ -376,7 +378,7 @@ impl Shard {
     /// result is then `None`, and the call must be repeated. Must be called only while [`Shard::can_apply`].
     pub fn follow_snapshot(
         &mut self,
-        id: u64,
+        id: StreamId,
         state: &ReplicatedState,
         now: Timestamp,
     ) -> Option<StoreResult<()>> {
@@ -399,9 +401,9 @@ impl Shard {
     }
 
     /// Has a stream's leader propose the limits of its configuration, unless the log has them.
-    pub fn propose_limits(&mut self, id: u64) {
+    pub fn propose_limits(&mut self, id: StreamId) {
         if self.replica(id).is_some_and(Stream::propose_limits) {
-            self.for_cluster.proposers.insert(id);
+            self.for_cluster.proposers.insert(id.into());
         }
     }
 
@@ -412,7 +414,7 @@ impl Shard {
     /// The stream's write error, which is how a failure of the task shows.
     pub fn enforce_limits(
         &mut self,
-        id: u64,
+        id: StreamId,
         limits: Limits,
         now: Timestamp,
         out: &mut dyn Host,
@@ -439,7 +441,11 @@ impl Shard {
 
     /// Starts a task that reads a replica, which applies nothing meanwhile. Must be called only while
     /// the stream [`can_apply`](Shard::can_apply).
-    pub fn read_in_task(&mut self, id: u64, read: impl FnOnce(&mut dyn Store) + Send + 'static) {
+    pub fn read_in_task(
+        &mut self,
+        id: StreamId,
+        read: impl FnOnce(&mut dyn Store) + Send + 'static,
+    ) {
         self.spawn_on_store(id, Cost::Waits, read, |_, (), _, _| {});
     }
 
@@ -447,7 +453,11 @@ impl Shard {
     ///
     /// # Errors
     /// When the stream's configuration forbids it.
-    pub fn check_removal(&self, id: u64, purge: Option<&PurgeRequest>) -> Result<(), ApiError> {
+    pub fn check_removal(
+        &self,
+        id: StreamId,
+        purge: Option<&PurgeRequest>,
+    ) -> Result<(), ApiError> {
         let entry = self.streams.get(&id).ok_or(ErrorKind::StreamNotFound)?;
         match purge {
             Some(purge) => entry.stream.check_purge(purge),
@@ -462,7 +472,7 @@ impl Shard {
     /// When the store fails.
     pub fn purge_committed(
         &mut self,
-        id: u64,
+        id: StreamId,
         request: PurgeRequest,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
@@ -480,7 +490,7 @@ impl Shard {
 
     pub(crate) fn end_committed_purge(
         &mut self,
-        id: u64,
+        id: StreamId,
         request: PurgeRequest,
         purged: PurgedStore,
         now: Timestamp,
@@ -496,7 +506,12 @@ impl Shard {
     ///
     /// # Errors
     /// When its store fails.
-    pub fn mark_stream(&mut self, id: u64, mark: u64, out: &mut dyn Host) -> StoreResult<Vec<u8>> {
+    pub fn mark_stream(
+        &mut self,
+        id: StreamId,
+        mark: GroupId,
+        out: &mut dyn Host,
+    ) -> StoreResult<Vec<u8>> {
         let entry = self.streams.get_mut(&id).ok_or(StoreError::Closed)?;
         let state = entry.stream.committed_state(self.settings.snapshot_sources)?;
         self.hold_mark(id, mark, out);
@@ -504,7 +519,7 @@ impl Shard {
     }
 
     /// Whether a replica's messages up to `last` would survive a power loss without its log. If not, starts a sync.
-    pub fn sync_through(&mut self, id: u64, last: StreamSequence, out: &mut dyn Host) -> bool {
+    pub fn sync_through(&mut self, id: StreamId, last: StreamSequence, out: &mut dyn Host) -> bool {
         let Some(entry) = self.streams.get_mut(&id).filter(|entry| !entry.is_busy()) else {
             return false;
         };
@@ -517,19 +532,24 @@ impl Shard {
         }
         if entry.responses.is_empty() {
             // No group has the id 0, so nobody waits for this mark.
-            self.hold_mark(id, 0, out);
+            self.hold_mark(id, GroupId::default(), out);
         }
         false
     }
 
-    fn hold_mark(&mut self, id: u64, mark: u64, out: &mut dyn Host) {
+    fn hold_mark(&mut self, id: StreamId, mark: GroupId, out: &mut dyn Host) {
         let call = Call::Stream { stream: "", call: StreamCall::Purge };
         let response = PendingReply::new(&call, "", Bytes::new(), Vec::new()).into_mark(mark);
         self.hold(SyncTarget::Stream(id), response, out);
     }
 
     /// Runs one step of an interest or work-queue stream's review. Returns whether the next step can follow at once.
-    pub fn retention_scan_step(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) -> bool {
+    pub fn retention_scan_step(
+        &mut self,
+        id: StreamId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> bool {
         if !self.can_apply(id) {
             return false;
         }
@@ -556,7 +576,7 @@ impl Shard {
     }
 
     /// A stream's state.
-    pub fn state_of_stream(&self, id: u64) -> Option<StreamState> {
+    pub fn state_of_stream(&self, id: StreamId) -> Option<StreamState> {
         self.streams.get(&id).map(|entry| entry.stream.state())
     }
 }

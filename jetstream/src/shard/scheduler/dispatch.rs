@@ -7,7 +7,7 @@ use crate::shard::api::dispatch::RequesterInfo;
 use crate::shard::assets::retention::Release;
 use crate::shard::exchange::stream_of_request;
 use crate::shard::timers::Asset;
-use crate::shard::{Host, Incoming, Requester, Shard, StreamEntry, Target};
+use crate::shard::{Host, Incoming, Requester, Shard, StreamEntry, StreamId, StreamKey, Target};
 use crate::util::time::Timestamp;
 use serde_json::Value;
 
@@ -28,12 +28,12 @@ impl Input {
 
 impl Shard {
     /// A stream's queue, if its input has to wait.
-    pub(crate) fn store_queue(&mut self, id: u64) -> Option<&mut StoreQueue> {
+    pub(crate) fn store_queue(&mut self, id: StreamId) -> Option<&mut StoreQueue> {
         self.streams.get_mut(&id)?.store_queue.as_deref_mut()
     }
 
     /// A stream's queue, if work on the stream has to wait too.
-    pub(crate) fn busy_queue(&mut self, id: u64) -> Option<&mut StoreQueue> {
+    pub(crate) fn busy_queue(&mut self, id: StreamId) -> Option<&mut StoreQueue> {
         self.store_queue(id).filter(|queue| queue.is_busy())
     }
 
@@ -43,7 +43,7 @@ impl Shard {
         target: Target,
         account: &str,
         subject: &[u8],
-    ) -> Option<u64> {
+    ) -> Option<StreamId> {
         if self.backlog.queue_count() == 0 {
             return None;
         }
@@ -68,7 +68,7 @@ impl Shard {
     }
 
     /// Keeps an input until its stream, which has a queue, can take it.
-    pub(crate) fn queue_last(&mut self, stream: u64, input: Input) {
+    pub(crate) fn queue_last(&mut self, stream: StreamId, input: Input) {
         let waiting = self.backlog.admit(input);
         if let Some(queue) = self.store_queue(stream) {
             queue.push_back(waiting);
@@ -76,7 +76,7 @@ impl Shard {
     }
 
     /// Like [`Shard::queue_last`], for an input whose turn had come already.
-    pub(crate) fn queue_first(&mut self, stream: u64, input: Input) {
+    pub(crate) fn queue_first(&mut self, stream: StreamId, input: Input) {
         let waiting = self.backlog.admit(input);
         if let Some(queue) = self.store_queue(stream) {
             queue.push_front(waiting);
@@ -86,7 +86,7 @@ impl Shard {
     /// Runs the rest of a request as soon as its stream is not busy, before any other input.
     pub(crate) fn resume_first(
         &mut self,
-        stream: u64,
+        stream: StreamId,
         rest: Continuation,
         now: Timestamp,
         out: &mut dyn Host,
@@ -99,7 +99,7 @@ impl Shard {
 
     /// Marks a stream whose work or consumer notifications exceed one turn. The rest follows in
     /// later turns, and the stream's input waits until then.
-    pub(crate) fn lag(&mut self, id: u64) {
+    pub(crate) fn lag(&mut self, id: StreamId) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let queue = self.backlog.open(&mut entry.store_queue);
         if !queue.is_busy() {
@@ -109,21 +109,21 @@ impl Shard {
     }
 
     /// Suspends a stream while consumers come or go. Its input waits.
-    pub(crate) fn suspend(&mut self, id: u64, phase: Phase) {
+    pub(crate) fn suspend(&mut self, id: StreamId, phase: Phase) {
         if let Some(entry) = self.streams.get_mut(&id) {
             self.backlog.open(&mut entry.store_queue).suspend(phase);
         }
     }
 
     /// Lets a stream run that was starting.
-    pub(crate) fn resume(&mut self, id: u64) {
+    pub(crate) fn resume(&mut self, id: StreamId) {
         if self.store_queue(id).is_some_and(StoreQueue::resume) {
             self.ready.push(Runnable::Stream(id));
         }
     }
 
     /// Defers the removal of messages that no consumer needs.
-    pub(crate) fn release_later(&mut self, id: u64, release: Release) {
+    pub(crate) fn release_later(&mut self, id: StreamId, release: Release) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if entry.store_queue.is_none() {
             self.ready.push(Runnable::Stream(id));
@@ -134,7 +134,7 @@ impl Shard {
     /// Notifies consumers of a bounded number of changes to messages, and starts counting their
     /// pending messages. When that is done, handles the writes that finished and the deadlines that
     /// passed meanwhile.
-    pub(super) fn catch_up(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn catch_up(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let queue = self.backlog.open(&mut entry.store_queue);
         if queue.phase() != Phase::Running {
@@ -186,7 +186,7 @@ impl Shard {
     }
 
     /// Does a bounded part of the work that waits for a stream.
-    pub(crate) fn run_stream(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn run_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let Some(queue) = self.store_queue(id).filter(|it| it.phase() == Phase::Running) else {
             return;
         };
@@ -203,7 +203,7 @@ impl Shard {
     }
 
     /// Dispatches a bounded number of a stream's inputs. Returns whether it needs another turn.
-    fn dispatch_queued(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) -> bool {
+    fn dispatch_queued(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) -> bool {
         for dispatched in 0..MAX_DISPATCHED_PER_TURN {
             if dispatched > 0 && out.is_turn_over() {
                 break;
@@ -243,10 +243,10 @@ impl Shard {
     /// Keeps the requests that wait for a stream which is about to be deleted, and returns its
     /// account and name if there are any. In a cluster they are dropped: the stream may go on
     /// elsewhere.
-    pub(crate) fn keep_requests_of(&mut self, id: u64) -> Option<(String, String)> {
+    pub(crate) fn keep_requests_of(&mut self, id: StreamId) -> Option<StreamKey> {
         let entry = self.streams.get_mut(&id).filter(|_| self.settings.clustered.is_none())?;
         let waiting = entry.store_queue.as_mut()?.take_all();
-        let name = (entry.account.clone(), entry.name.clone());
+        let name = StreamKey::new(&entry.account, &entry.name);
         (!waiting.is_empty()).then(|| {
             waiting.into_iter().for_each(|it| self.backlog.push_by_name(name.clone(), it));
             name
@@ -261,8 +261,7 @@ impl Shard {
         message: Incoming,
         requester: &dyn Requester,
     ) -> Option<Incoming> {
-        let name =
-            stream_of_request(&message.subject).map(|name| (account.to_owned(), name.to_owned()));
+        let name = stream_of_request(&message.subject).map(|name| StreamKey::new(account, name));
         let Some(name) = name.filter(|name| self.backlog.is_blocked(name)) else {
             return Some(message);
         };
@@ -275,7 +274,7 @@ impl Shard {
     /// wait for it, before any message for it.
     pub(crate) fn dispatch_requests(
         &mut self,
-        name: (String, String),
+        name: StreamKey,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
@@ -290,7 +289,7 @@ impl Shard {
                 if queue.is_empty() {
                     return Progress::Done(());
                 }
-                if let Some(id) = shard.stream_id(&name.0, &name.1) {
+                if let Some(id) = shard.stream_id(&name.account, &name.name) {
                     shard.lag(id);
                     if let Some(own) = shard.store_queue(id) {
                         own.prepend(queue);

@@ -4,7 +4,7 @@
 //! which runs at most once too, in [`Shard::finish`].
 
 use crate::disk::DiskJob;
-use crate::shard::{Host, Shard};
+use crate::shard::{ConsumerId, Host, Shard, StreamId};
 use crate::util::time::Timestamp;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,8 +35,8 @@ pub(crate) enum JobClass {
 /// These are on the message path, so they have no closure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flush {
-    Stream(u64),
-    Consumer(u64),
+    Stream(StreamId),
+    Consumer(ConsumerId),
 }
 
 enum Work {

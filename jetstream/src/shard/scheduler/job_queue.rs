@@ -1,6 +1,7 @@
 //! The jobs that no thread has taken yet, and the order in which threads get them.
 
 use super::job::{Job, JobClass};
+use crate::shard::StreamId;
 use crate::util::time::Timestamp;
 use std::collections::VecDeque;
 
@@ -26,7 +27,7 @@ pub(crate) struct JobQueue {
     writing: usize,
     /// Streams whose maintenance is due, and since when. Their jobs are made when a thread is free,
     /// because a store is unavailable to its stream from then on.
-    maintenance_due: VecDeque<(u64, Timestamp)>,
+    maintenance_due: VecDeque<(StreamId, Timestamp)>,
     maintaining: usize,
     long: FairQueue,
     /// Apart from `long`, so that nothing waits behind thousands of them.
@@ -86,7 +87,7 @@ impl JobQueue {
     }
 
     /// Records that a stream's maintenance is due.
-    pub fn push_maintenance(&mut self, stream: u64, since: Timestamp) {
+    pub fn push_maintenance(&mut self, stream: StreamId, since: Timestamp) {
         self.maintenance_due.push_back((stream, since));
     }
 
@@ -96,7 +97,7 @@ impl JobQueue {
     }
 
     /// The next stream whose maintenance is due and may begin.
-    pub fn pop_maintenance(&mut self) -> Option<(u64, Timestamp)> {
+    pub fn pop_maintenance(&mut self) -> Option<(StreamId, Timestamp)> {
         if self.can_maintain() { self.maintenance_due.pop_front() } else { None }
     }
 
@@ -217,9 +218,9 @@ mod tests {
     fn maintenance_waits_for_a_free_place() {
         let mut queue = JobQueue::default();
         (0..MAX_MAINTENANCE).for_each(|_| queue.begin_maintenance());
-        queue.push_maintenance(7, Timestamp::ZERO);
+        queue.push_maintenance(StreamId::new(7), Timestamp::ZERO);
         assert!(!queue.has_next() && queue.pop_maintenance().is_none());
         queue.finished(Maintenance);
-        assert_eq!(queue.pop_maintenance(), Some((7, Timestamp::ZERO)));
+        assert_eq!(queue.pop_maintenance(), Some((StreamId::new(7), Timestamp::ZERO)));
     }
 }

@@ -1,7 +1,7 @@
 //! Steps: work that needs the shard and is too long for one turn. It is done one bounded step at a
 //! time, in turns with the deliveries of consumers.
 
-use crate::shard::{Host, Shard};
+use crate::shard::{ConsumerId, Host, Shard, SnapshotId, StreamId};
 use crate::stream::DirectGet;
 use crate::util::time::Timestamp;
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ pub(crate) enum Progress<T> {
     /// Another step follows.
     More,
     /// The next step needs the store of this suspended stream, which a job has.
-    AwaitsStore(u64),
+    AwaitsStore(StreamId),
 }
 
 /// Does the next step of unfinished work.
@@ -26,13 +26,13 @@ pub(crate) type NextStep =
 /// Work for one turn. An id may outlive its asset, and then finds nothing.
 pub(crate) enum Runnable {
     /// A consumer has something to deliver.
-    Consumer(u64),
+    Consumer(ConsumerId),
     /// A stream has unfinished work, or input that waits.
-    Stream(u64),
+    Stream(StreamId),
     /// A snapshot has something to send.
-    Snapshot(u64),
+    Snapshot(SnapshotId),
     /// The rest of the reply to a direct get of a stream.
-    DirectGet(u64, Box<DirectGet>),
+    DirectGet(StreamId, Box<DirectGet>),
     Step(NextStep),
 }
 
@@ -134,13 +134,14 @@ mod tests {
 
     #[test]
     fn woken_work_goes_last_and_every_turn_is_counted() {
-        let (mut queue, mut parked) = (RunQueue::default(), vec![Runnable::Consumer(2)]);
-        queue.push(Runnable::Stream(1));
+        let (mut queue, mut parked) =
+            (RunQueue::default(), vec![Runnable::Consumer(ConsumerId::new(2))]);
+        queue.push(Runnable::Stream(StreamId::new(1)));
         queue.wake(&mut parked);
         assert!(parked.is_empty());
-        assert!(matches!(queue.pop(), Some(Runnable::Stream(1))));
+        assert!(matches!(queue.pop(), Some(Runnable::Stream(_))));
         assert_eq!((queue.served(), queue.queued()), (1, 2));
-        assert!(matches!(queue.pop(), Some(Runnable::Consumer(2))));
+        assert!(matches!(queue.pop(), Some(Runnable::Consumer(_))));
         assert!(queue.pop().is_none());
         assert_eq!((queue.served(), queue.queued()), (2, 2));
     }

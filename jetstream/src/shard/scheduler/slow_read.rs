@@ -10,7 +10,7 @@
 use super::run_queue::Runnable;
 use super::store_jobs::Cost;
 use super::store_queue::Input;
-use crate::shard::{ClientId, Host, Incoming, Outgoing, Shard, StreamEntry, Target};
+use crate::shard::{ConsumerId, Host, Incoming, Outgoing, Shard, StreamEntry, StreamId, Target};
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};
 use crate::stream::{DirectGet, Reading};
@@ -73,7 +73,7 @@ impl StreamEntry {
     /// Sends what follows from a direct get's `reading`. Returns its cost in bytes.
     fn send_reading(
         &self,
-        id: u64,
+        id: StreamId,
         get: &mut DirectGet,
         reading: Reading,
         out: &mut dyn Host,
@@ -81,7 +81,7 @@ impl StreamEntry {
         let Some(response) = self.stream.advance_direct(get, reading) else { return 0 };
         let plain = Outgoing::plain(&response.subject, &response.payload);
         let message = Outgoing { reply: &response.reply, header: &response.header, ..plain };
-        if !out.send(&self.account, ClientId(id), message)
+        if !out.send(&self.account, id.client(), message)
             && !out.has_interest(&self.account, &response.subject)
         {
             get.cancel();
@@ -92,7 +92,7 @@ impl StreamEntry {
 
 impl Shard {
     /// Starts a task that loads the blocks which `access` needs. False if the stream rests, and no task has started.
-    fn prefetch(&mut self, id: u64, access: Access<'_>, borrower: Reader) -> bool {
+    fn prefetch(&mut self, id: StreamId, access: Access<'_>, borrower: Reader) -> bool {
         let access = access.into_owned();
         let load = move |store: &mut dyn Store| {
             store.prefetch(&access);
@@ -108,7 +108,7 @@ impl Shard {
     }
 
     /// Queues a reader of stream `id` that may still need a task.
-    fn queue_reader(&mut self, id: u64, reader: Runnable) {
+    fn queue_reader(&mut self, id: StreamId, reader: Runnable) {
         self.ready.push(reader);
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.can_lend_to_reader());
         if let Some(until) = entry.and_then(|entry| entry.readers.readers_first_until.as_mut()) {
@@ -119,7 +119,7 @@ impl Shard {
     /// Returns a message for stream `id` if it can be stored at once. Otherwise it waits for a task that loads blocks.
     pub(crate) fn unless_prefetching(
         &mut self,
-        id: u64,
+        id: StreamId,
         target: Target,
         message: Incoming,
     ) -> Option<Incoming> {
@@ -131,7 +131,7 @@ impl Shard {
     }
 
     /// Starts a task if a message for stream `id` needs blocks that are not loaded. Returns whether it did.
-    pub(crate) fn prefetches_for(&mut self, id: u64, message: &Incoming) -> bool {
+    pub(crate) fn prefetches_for(&mut self, id: StreamId, message: &Incoming) -> bool {
         let Some(entry) = self.streams.get_mut(&id) else { return false };
         let access = entry.stream.access_of(&message.subject, &message.header, &message.payload);
         let access = access.filter(|access| entry.needs_prefetch(access));
@@ -142,7 +142,7 @@ impl Shard {
     /// [`can_apply`](Shard::can_apply).
     pub fn awaits_prefetch(
         &mut self,
-        id: u64,
+        id: StreamId,
         access: Access<'_>,
         now: Timestamp,
         out: &mut dyn Host,
@@ -162,13 +162,13 @@ impl Shard {
     }
 
     /// Whether the engine's turn must end, so that the next reader does not take the store before a refused replica.
-    pub(crate) fn yields_to_replica(&mut self, id: u64) -> bool {
+    pub(crate) fn yields_to_replica(&mut self, id: StreamId) -> bool {
         let entry = self.streams.get_mut(&id).filter(|entry| entry.can_lend_to_reader());
         entry.is_some_and(|entry| std::mem::take(&mut entry.readers.is_replica_refused))
     }
 
     /// Starts a task for the lookup that a consumer has given up, or queues the consumer to try that again.
-    pub(crate) fn spawn_lookup(&mut self, consumer: u64) {
+    pub(crate) fn spawn_lookup(&mut self, consumer: ConsumerId) {
         let Some(stream_entry) = self.streams.of_consumer_mut(consumer) else { return };
         let can_lend = stream_entry.can_lend_to_reader();
         let Some(entry) = stream_entry.consumers.get_mut(&consumer) else { return };
@@ -190,7 +190,7 @@ impl Shard {
     /// A direct get; `subject` is the one at the end of the request's.
     pub(crate) fn direct_get(
         &mut self,
-        id: u64,
+        id: StreamId,
         message: &Incoming,
         subject: Option<&[u8]>,
         out: &mut dyn Host,
@@ -209,7 +209,7 @@ impl Shard {
     }
 
     /// Resumes an unfinished reply.
-    pub(crate) fn resume_direct(&mut self, id: u64, get: DirectGet, out: &mut dyn Host) {
+    pub(crate) fn resume_direct(&mut self, id: StreamId, get: DirectGet, out: &mut dyn Host) {
         if let Some(entry) = self.streams.get_mut(&id) {
             entry.readers.unfinished_gets = entry.readers.unfinished_gets.saturating_sub(1);
         }
@@ -217,7 +217,13 @@ impl Shard {
     }
 
     /// Sends the reply to a direct get, a bounded part at a time.
-    fn send_direct(&mut self, id: u64, mut get: DirectGet, borrower: Reader, out: &mut dyn Host) {
+    fn send_direct(
+        &mut self,
+        id: StreamId,
+        mut get: DirectGet,
+        borrower: Reader,
+        out: &mut dyn Host,
+    ) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let (mut sent, mut allowance) = (0, ALLOWANCE);
         while !get.is_done() && !entry.is_busy() && sent <= MAX_SENT_PER_TURN {
@@ -237,7 +243,7 @@ impl Shard {
     }
 
     /// Leaves the rest of a reply for a later turn.
-    fn queue_direct(&mut self, id: u64, get: DirectGet) {
+    fn queue_direct(&mut self, id: StreamId, get: DirectGet) {
         if get.is_done() {
             return;
         }
@@ -249,7 +255,7 @@ impl Shard {
     }
 
     /// Starts a task for the next lookup of a direct get: a short one, and a long one if that gives up.
-    fn spawn_get(&mut self, id: u64, get: DirectGet, cost: Cost, borrower: Reader) {
+    fn spawn_get(&mut self, id: StreamId, get: DirectGet, cost: Cost, borrower: Reader) {
         if self.streams.get(&id).is_some_and(StreamEntry::is_busy) {
             return self.queue_direct(id, get);
         }

@@ -8,7 +8,7 @@ use crate::config::{RetentionPolicy, StorageType};
 use crate::consumer::Count;
 use crate::disk::DiskJob;
 use crate::shard::recovery::paths;
-use crate::shard::{Host, Shard, StreamEntry};
+use crate::shard::{Host, Shard, StreamEntry, StreamId};
 use crate::store::lease::StoreLease;
 use crate::store::{PurgeRequest, Store};
 use crate::stream::PurgedStore;
@@ -44,7 +44,7 @@ pub(crate) enum Moment {
 
 impl Shard {
     /// The cost of work on a stream's store that `grows` with it, or `waits` for the disk.
-    pub(crate) fn cost_on(&self, id: u64, grows: bool, waits: bool) -> Cost {
+    pub(crate) fn cost_on(&self, id: StreamId, grows: bool, waits: bool) -> Cost {
         if grows && self.streams.get(&id).is_some_and(StreamEntry::is_large) {
             Cost::Grows
         } else if waits {
@@ -55,12 +55,12 @@ impl Shard {
     }
 
     /// The cost of work that grows with a stream and is always a job.
-    pub(crate) fn cost_by_size(&self, id: u64) -> Cost {
+    pub(crate) fn cost_by_size(&self, id: StreamId) -> Cost {
         self.cost_on(id, true, true)
     }
 
     /// The cost of a change that grows with a stream, and syncs if that is in files.
-    pub(crate) fn cost_of_change(&self, id: u64) -> Cost {
+    pub(crate) fn cost_of_change(&self, id: StreamId) -> Cost {
         self.cost_on(id, true, self.streams.get(&id).is_some_and(StreamEntry::changes_slowly))
     }
 
@@ -68,7 +68,7 @@ impl Shard {
     /// the stream was closed before the job ran. Returns false, and does nothing, if it is busy.
     pub(crate) fn spawn_on_store<T: Send + 'static>(
         &mut self,
-        id: u64,
+        id: StreamId,
         cost: Cost,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
         done: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
@@ -80,7 +80,7 @@ impl Shard {
     /// up. Returns false if the store is leased.
     pub(crate) fn spawn_to_catch_up<T: Send + 'static>(
         &mut self,
-        id: u64,
+        id: StreamId,
         cost: Cost,
         moment: Moment,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
@@ -99,7 +99,7 @@ impl Shard {
     /// before the job ran.
     pub(crate) fn store_job<T: Send + 'static>(
         &mut self,
-        id: u64,
+        id: StreamId,
         class: JobClass,
         moment: Moment,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
@@ -120,24 +120,24 @@ impl Shard {
     }
 
     /// Queues the result of [`Shard::store_job`]. Returns whether there was a job.
-    pub(crate) fn queue_store_job(&mut self, id: u64, job: Option<Job>) -> bool {
+    pub(crate) fn queue_store_job(&mut self, id: StreamId, job: Option<Job>) -> bool {
         let Some((entry, job)) = self.streams.get(&id).zip(job) else { return false };
         self.jobs.push(&entry.account, job);
         true
     }
 
-    fn is_busy(&self, id: u64) -> bool {
+    fn is_busy(&self, id: StreamId) -> bool {
         self.streams.get(&id).is_none_or(StreamEntry::is_busy)
     }
 
-    fn lease(&mut self, id: u64) -> Option<Arc<StoreLease>> {
+    fn lease(&mut self, id: StreamId) -> Option<Arc<StoreLease>> {
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.is_leased())?;
         self.backlog.open(&mut entry.store_queue).set_leased(true);
         Some(entry.stream.lend_store())
     }
 
     /// Returns a leased store to its stream.
-    fn take_back(&mut self, id: u64, lease: &StoreLease, now: Timestamp, out: &mut dyn Host) {
+    fn take_back(&mut self, id: StreamId, lease: &StoreLease, now: Timestamp, out: &mut dyn Host) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         entry.stream.take_back_store(lease, now);
         if let Some(queue) = &mut entry.store_queue {
@@ -147,7 +147,7 @@ impl Shard {
     }
 
     /// Does the next step of a stream's unfinished work, or starts the job that it needs.
-    pub(super) fn run_unfinished(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn run_unfinished(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let cost = self.cost_by_size(id);
         let Some(entry) = self.streams.get_mut(&id) else { return };
         if let Some(filter) = entry.stream.wanted_last() {
@@ -193,14 +193,14 @@ impl Shard {
     }
 
     /// Starts a job that removes the messages which a rollup has replaced in a large stream.
-    pub(crate) fn spawn_rollup(&mut self, id: u64) {
+    pub(crate) fn spawn_rollup(&mut self, id: StreamId) {
         if !self.is_busy(id) {
             self.start_rollup(id);
         }
     }
 
     /// The same while the stream may lag. Its store must not be leased.
-    fn start_rollup(&mut self, id: u64) {
+    fn start_rollup(&mut self, id: StreamId) {
         let Some(entry) = self.streams.get_mut(&id) else { return };
         let Some(purge) = entry.stream.take_rollup() else { return };
         // A consumer that came back after a power loss would miss the messages that went with it.
@@ -225,7 +225,7 @@ impl Shard {
     }
 
     /// Starts a job that applies a committed purge. Returns false if the stream is busy.
-    pub(crate) fn spawn_purge(&mut self, id: u64, purge: &PurgeRequest) -> bool {
+    pub(crate) fn spawn_purge(&mut self, id: StreamId, purge: &PurgeRequest) -> bool {
         let purge = purge.clone();
         let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
         self.spawn_on_store(
@@ -241,7 +241,7 @@ impl Shard {
 
     /// Starts a job that reads and checks the part of a stream's store at `from`. Returns false if
     /// the stream is busy.
-    pub fn start_scrub(&mut self, id: u64, from: StreamSequence) -> bool {
+    pub fn start_scrub(&mut self, id: StreamId, from: StreamSequence) -> bool {
         if self.is_busy(id) {
             return false;
         }
@@ -256,13 +256,13 @@ impl Shard {
 
     /// Starts a job that does the syncs which the next removal from a stream needs. Does nothing if
     /// the stream is busy.
-    pub(crate) fn spawn_prepare_removal(&mut self, id: u64) {
+    pub(crate) fn spawn_prepare_removal(&mut self, id: StreamId) {
         // The removal meets the same error again, and reports it.
         self.spawn_on_store(id, Cost::Waits, |store| store.prepare_removal(), |_, _, _, _| {});
     }
 
     /// Commits a stream that is not busy in a job, because its store has to make room first.
-    pub(crate) fn commit_on_full_disk(&mut self, id: u64) {
+    pub(crate) fn commit_on_full_disk(&mut self, id: StreamId) {
         // The flush keeps the removals, even if an earlier sync still fails.
         let sync = |store: &mut dyn Store| store.flush().and_then(|()| store.sync());
         let done = move |shard: &mut Shard, synced, _, out: &mut dyn Host| {
@@ -277,7 +277,7 @@ impl Shard {
 
     /// Starts the sync of a staged batch, which is then stored in the stream. The lease only keeps
     /// other input from the store meanwhile.
-    pub(crate) fn spawn_commit(&mut self, id: u64, sync: Arc<DiskJob>) {
+    pub(crate) fn spawn_commit(&mut self, id: StreamId, sync: Arc<DiskJob>) {
         let Some(lease) = (!self.is_busy(id)).then(|| self.lease(id)).flatten() else { return };
         // The batch gets a failure from the disk job.
         self.spawn(
@@ -297,7 +297,7 @@ impl Shard {
 
     /// Starts a job that counts or indexes the pending messages of a stream's consumers, where that
     /// takes long. Returns whether it started one.
-    pub(super) fn spawn_count(&mut self, id: u64) -> bool {
+    pub(super) fn spawn_count(&mut self, id: StreamId) -> bool {
         let Some(entry) = self.streams.get_mut(&id) else { return false };
         let (mut counts, mut indexes) = (Vec::new(), Vec::new());
         for id in std::mem::take(&mut entry.uncounted) {
@@ -336,7 +336,7 @@ impl Shard {
 
     /// Runs a stream's due timers. Its store's maintenance is deferred if that may wait for the disk
     /// or take long. Returns false if there is nothing to follow up.
-    pub(crate) fn tick_stream(&mut self, id: u64, now: Timestamp) -> bool {
+    pub(crate) fn tick_stream(&mut self, id: StreamId, now: Timestamp) -> bool {
         // A stream whose store is leased is checked when the store returns.
         let entry = self.streams.get_mut(&id).filter(|entry| !entry.is_busy());
         let Some(entry) = entry else { return false };
@@ -389,7 +389,7 @@ impl Shard {
         None
     }
 
-    fn maintenance_job(&mut self, id: u64, due: Timestamp) -> Option<Job> {
+    fn maintenance_job(&mut self, id: StreamId, due: Timestamp) -> Option<Job> {
         let tick = move |store: &mut dyn Store| store.tick(due);
         let done = move |shard: &mut Shard, result: Option<_>, _, _: &mut dyn Host| {
             if let Some((entry, result)) = shard.streams.get_mut(&id).zip(result) {

@@ -3,7 +3,7 @@
 
 use super::job::{Continuation, Flush};
 use crate::shard::assets::retention::Release;
-use crate::shard::{Incoming, Target, Trace};
+use crate::shard::{ConsumerId, Incoming, StreamId, StreamKey, Target, Trace};
 use crate::util::meter::{Charge, Meter};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +29,7 @@ pub(crate) enum Input {
         requester: Value,
     },
     Traced {
-        stream: u64,
+        stream: StreamId,
         message: Incoming,
         trace: Box<Trace>,
     },
@@ -58,7 +58,7 @@ pub(crate) struct Backlog {
     queues: Meter,
     /// Requests about a stream that is being created, or that waited for one that is deleted now.
     /// By account and name.
-    by_name: BTreeMap<(String, String), VecDeque<Waiting>>,
+    by_name: BTreeMap<StreamKey, VecDeque<Waiting>>,
 }
 
 impl Backlog {
@@ -100,23 +100,23 @@ impl Backlog {
     }
 
     /// Makes requests about a name wait from now on, behind `first` and those that wait already.
-    pub fn block_name(&mut self, name: (String, String), mut first: VecDeque<Waiting>) {
+    pub fn block_name(&mut self, name: StreamKey, mut first: VecDeque<Waiting>) {
         let queue = self.by_name.entry(name).or_default();
         first.append(queue);
         *queue = first;
     }
 
-    pub fn is_blocked(&self, name: &(String, String)) -> bool {
+    pub fn is_blocked(&self, name: &StreamKey) -> bool {
         self.by_name.contains_key(name)
     }
 
     /// Queues a request behind the others that wait for a name.
-    pub fn push_by_name(&mut self, name: (String, String), waiting: Waiting) {
+    pub fn push_by_name(&mut self, name: StreamKey, waiting: Waiting) {
         self.by_name.entry(name).or_default().push_back(waiting);
     }
 
     /// Ends the wait for a name, and returns the requests.
-    pub fn unblock_name(&mut self, name: &(String, String)) -> VecDeque<Waiting> {
+    pub fn unblock_name(&mut self, name: &StreamKey) -> VecDeque<Waiting> {
         self.by_name.remove(name).unwrap_or_default()
     }
 }
@@ -146,7 +146,7 @@ pub(crate) struct StoreQueue {
     /// Writes that have finished.
     flushed: Vec<Flush>,
     /// Consumers whose deadline has passed.
-    due: Vec<u64>,
+    due: Vec<ConsumerId>,
     /// Messages that no consumer may need any more.
     releases: VecDeque<Release>,
     _count: Charge,
@@ -204,7 +204,7 @@ impl StoreQueue {
 
     /// Ends the lag of a running stream. Returns the writes that finished meanwhile, and the
     /// consumers that became due.
-    pub fn end_lag(&mut self) -> (Vec<Flush>, Vec<u64>) {
+    pub fn end_lag(&mut self) -> (Vec<Flush>, Vec<ConsumerId>) {
         self.lags = self.phase != Phase::Running;
         (std::mem::take(&mut self.flushed), std::mem::take(&mut self.due))
     }
@@ -213,7 +213,7 @@ impl StoreQueue {
         self.flushed.push(flush);
     }
 
-    pub fn record_due(&mut self, consumer: u64) {
+    pub fn record_due(&mut self, consumer: ConsumerId) {
         self.due.push(consumer);
     }
 
@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn requests_that_waited_for_a_name_go_before_those_of_its_new_stream() {
         let (mut backlog, mut queue) = (Backlog::default(), None);
-        let name = ("A".to_owned(), "S".to_owned());
+        let name = StreamKey::new("A", "S");
         backlog.push_by_name(name.clone(), waiting(&backlog, "2"));
         backlog.block_name(name.clone(), [waiting(&backlog, "1")].into());
         let queue = backlog.open(&mut queue);
@@ -329,9 +329,9 @@ mod tests {
         let (backlog, mut queue) = (Backlog::default(), None);
         let queue = backlog.open(&mut queue);
         queue.suspend(Phase::Starting);
-        queue.record_due(7);
+        queue.record_due(ConsumerId::new(7));
         assert!(queue.resume() && queue.is_busy());
-        assert_eq!(queue.end_lag(), (vec![], vec![7]));
+        assert_eq!(queue.end_lag(), (vec![], vec![ConsumerId::new(7)]));
         assert!(!queue.is_busy());
         queue.suspend(Phase::Ending);
         assert!(!queue.resume());

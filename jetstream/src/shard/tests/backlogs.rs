@@ -3,6 +3,7 @@
 use super::*;
 use crate::consumer::ConsumerOp;
 use crate::consumer::store::codec;
+use crate::shard::ConsumerId;
 use crate::types::{ConsumerSequence, StreamSequence};
 use crate::util::clock::WallClock;
 use crate::util::work_counter;
@@ -227,7 +228,7 @@ fn a_stream_learns_the_filters_of_many_consumers_before_it_takes_a_message() {
 }
 
 /// A consumer with everything pending that has just gained its replicas, and leads them.
-fn scaled_up(before_election: impl FnOnce(&mut Bench, u64)) -> (Bench, u64) {
+fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, ConsumerId) {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
     assert_eq!(bench.pull_all().len(), MESSAGES);
     let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");

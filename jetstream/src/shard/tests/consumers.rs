@@ -1,6 +1,7 @@
 //! Consumers through the API and across restarts.
 
 use super::*;
+use crate::shard::Watcher;
 
 impl Bench {
     /// A request to create or update a consumer, with the configuration's fields as they are.
@@ -27,10 +28,10 @@ impl Bench {
     }
 
     fn interest_changed(&mut self, subject: &str, active: bool) {
-        let watching = |(id, (watched, _)): (&u64, &(String, Option<String>))| {
+        let watching = |(id, (watched, _)): (&Watcher, &(String, Option<String>))| {
             (watched == subject).then_some(*id)
         };
-        let consumers: Vec<u64> = self.world.watched.iter().filter_map(watching).collect();
+        let consumers: Vec<Watcher> = self.world.watched.iter().filter_map(watching).collect();
         for consumer in consumers {
             self.engine.interest_changed(consumer, active, self.now, &mut self.world);
         }

@@ -3,6 +3,7 @@
 use super::sharding::facts;
 use super::*;
 use crate::shard::scheduler::slow_read::MAX_UNFINISHED;
+use crate::shard::{GroupId, StreamId};
 use crate::store::Access;
 use crate::store::file::encryption::Cipher;
 use crate::types::StreamSequence;
@@ -104,14 +105,14 @@ fn a_stream_has_one_sync_job_although_its_interval_ends() {
             if is_periodic {
                 engine.sync_late(now.saturating_add(Duration::from_secs(2)));
             } else {
-                engine.mark_stream(id, 7, world).expect("a state");
+                engine.mark_stream(id, GroupId::new(7), world).expect("a state");
             }
             jobs.extend(watched.bench.start_commit());
         }
         assert_eq!(jobs.len(), 1);
         watched.bench.publish_in("$G", "S", "stored", "", "x");
         assert_eq!(watched.under_lock(|watched| watched.run(&jobs[0])).syncs, 0);
-        assert_eq!(watched.bench.engine.take_reached(), Some((7, true)));
+        assert_eq!(watched.bench.engine.take_reached(), Some((GroupId::new(7), true)));
         assert_eq!(watched.bench.got("stored").len(), 1);
     }
 }
@@ -285,7 +286,7 @@ fn a_replica_applies_removals_without_syncing_outside_jobs() {
     use crate::types::StreamSequence;
 
     /// Returns whether the change is applied; otherwise it is repeated.
-    type Change = fn(&mut Shard, u64, Timestamp, &mut World) -> bool;
+    type Change = fn(&mut Shard, StreamId, Timestamp, &mut World) -> bool;
     const FOURTH: StreamSequence = StreamSequence::new(4);
     let changes: [Change; 4] = [
         |engine, id, now, out| {

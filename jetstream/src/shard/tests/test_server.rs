@@ -2,6 +2,7 @@
 //! it would in the accounts of a server. Time goes on only when told.
 
 use super::*;
+use crate::shard::Watcher;
 use std::time::Duration;
 
 /// A message as a client sees it.
@@ -88,7 +89,7 @@ struct Router {
     /// Account, the subject by which it is routed, the message.
     queue: VecDeque<(String, String, Message)>,
     /// What consumers watch.
-    watched: BTreeMap<u64, Watched>,
+    watched: BTreeMap<Watcher, Watched>,
     arrived: Vec<VecDeque<Message>>,
     turn: usize,
 }
@@ -193,7 +194,7 @@ impl Host for Router {
         self.subscriptions.retain(|s| s.to != To::Engine(target));
     }
 
-    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, consumer: u64) -> bool {
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, consumer: Watcher) -> bool {
         self.watched.remove(&consumer);
         let Some(Delivery { subject, queue }) = delivery else { return false };
         let mut watched = Watched {
@@ -375,7 +376,7 @@ impl TestServer {
                 }
             }
             let router = &self.router;
-            let changed: Vec<(u64, bool)> = router
+            let changed: Vec<(Watcher, bool)> = router
                 .watched
                 .iter()
                 .map(|(consumer, watched)| (*consumer, router.is_wanted(watched), watched.known))
