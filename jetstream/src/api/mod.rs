@@ -1,8 +1,10 @@
-//! The JetStream API as bytes: subjects, requests, answers.
+//! The JetStream API as bytes: subjects, requests, responses.
 //!
-//! Nothing here acts: [`subjects`] tells what is asked for, [`decode`] and [`shapes`] read
-//! requests, [`requests`] and [`responses`] are their types. Who acts is [`crate::shard`].
+//! Nothing here acts; [`crate::shard`] does. [`subjects`] says which call a request is, and
+//! [`command`] decodes and checks it, with [`decode`] and [`shapes`]. [`requests`] and
+//! [`responses`] have the types of the bodies.
 
+pub mod command;
 pub mod decode;
 pub mod error;
 pub mod level;

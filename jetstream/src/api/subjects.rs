@@ -190,6 +190,22 @@ impl<'a> Call<'a> {
             },
         }
     }
+
+    /// The stream that the subject names; empty if it names none.
+    pub fn stream(&self) -> &'a str {
+        match *self {
+            Call::Stream { stream, .. }
+            | Call::ConsumerCreate { stream }
+            | Call::ConsumerDurableCreate { stream }
+            | Call::Consumer { stream, .. } => stream,
+            _ => "",
+        }
+    }
+
+    /// The same for the consumer.
+    pub fn consumer(&self) -> &'a str {
+        if let Call::Consumer { consumer, .. } = *self { consumer } else { "" }
+    }
 }
 
 /// The prefix of the subjects on which streams acknowledge dead letters. Such an acknowledgement

@@ -87,13 +87,7 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
     if let Some((stream, _)) = reset_consumer(subject) {
         return Some(stream);
     }
-    match Call::parse(std::str::from_utf8(subject).ok()?)? {
-        Call::Stream { stream, .. }
-        | Call::ConsumerCreate { stream }
-        | Call::ConsumerDurableCreate { stream }
-        | Call::Consumer { stream, .. } => Some(stream),
-        _ => None,
-    }
+    Some(Call::parse(std::str::from_utf8(subject).ok()?)?.stream()).filter(|name| !name.is_empty())
 }
 
 /// Adds a shard's part to the results of a gathering, which its completion shares.

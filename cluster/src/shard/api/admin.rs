@@ -61,7 +61,9 @@ impl ClusterState {
         let (name, outcome) = match tokens[..] {
             ["META", "LEADER", "STEPDOWN"] => {
                 let group = Some(self.meta.id);
-                let done = level.and_then(|()| self.step_down(group, request, cx));
+                let body =
+                    level.and_then(|()| request.read_optional(&shapes::STEPDOWN_REQUEST, cx));
+                let done = body.and_then(|body| self.step_down(group, body, cx));
                 ("meta_leader_stepdown_response", done.map(|()| true))
             }
             ["SERVER", "REMOVE"] => {

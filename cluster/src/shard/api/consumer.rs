@@ -1,6 +1,6 @@
 //! The meta leader's handling of requests that create, change and delete consumers.
 
-use super::stream::read_peer;
+use super::stream::find_peer;
 use crate::meta::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
 use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::Asset;
@@ -13,10 +13,8 @@ use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::level;
 use jetstream::api::requests::{CreateConsumerRequest, PauseRequest};
 use jetstream::api::responses::Paused;
-use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, ConsumerCall};
 use jetstream::config::ConsumerConfig;
-use jetstream::consumer::config::request;
 use jetstream::headers;
 use jetstream::shard::{Level, PlannedConsumer};
 use jetstream::stream::sourcing::names;
@@ -40,17 +38,10 @@ impl ClusterState {
     pub(crate) fn create_consumer(
         &mut self,
         stream: &str,
+        body: CreateConsumerRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let mut body: CreateConsumerRequest = request.read(&shapes::CREATE_CONSUMER_REQUEST, cx)?;
-        request.admit(cx)?;
-        match request::check(request.subject, &body.stream_name, &mut body.config) {
-            // The last check is for single servers.
-            Err(Some(error)) if error.is(ErrorKind::StreamReplicasNotSupported) => {}
-            Err(error) => return error.map_or(Ok(()), Err),
-            Ok(()) => {}
-        }
         let account = &request.account;
         let parent = self.planned_stream(account, stream)?;
         if body.config.is_internal() {
@@ -107,7 +98,6 @@ impl ClusterState {
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        request.admit_empty(cx)?;
         let mut assignment = self.planned_consumer(&request.account, stream, consumer)?;
         assignment.client.clone_from(&request.client);
         self.propose(Op::RemoveConsumer(requested_by(assignment, request)), cx);
@@ -149,28 +139,14 @@ impl ClusterState {
         }
     }
 
-    pub(crate) fn pause_consumer(
+    pub(crate) fn propose_pause(
         &mut self,
         stream: &str,
         consumer: &str,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let call = Call::Consumer { stream, consumer, call: ConsumerCall::Pause };
-        let paused = self.propose_pause(stream, consumer, request, cx);
-        let nothing = Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 };
-        self.respond_with(&call, request, paused, nothing, cx);
-    }
-
-    fn propose_pause(
-        &mut self,
-        stream: &str,
-        consumer: &str,
+        body: &PauseRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<Paused, ApiError> {
-        request.admit(cx)?;
-        let body: PauseRequest = request.read_optional(&shapes::CONSUMER_PAUSE_REQUEST, cx)?;
         let old = self.planned_consumer(&request.account, stream, consumer)?;
         if let Some(reason) = old.consumer.unsupported() {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
@@ -197,14 +173,14 @@ impl ClusterState {
         &mut self,
         stream: &str,
         consumer: &str,
+        peer: Result<String, ApiError>,
         call: &Call<'_>,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        request.admit(cx)?;
         let parent = self.planned_stream(&request.account, stream)?;
         let old = self.planned_consumer(&request.account, stream, consumer)?;
-        let peer = read_peer(&old.group, request, cx)?;
+        let peer = find_peer(&old.group, &peer?)?;
         let departure = match call {
             Call::Consumer { call: ConsumerCall::PeerRemove, .. } => Departure::Remove,
             _ => Departure::Evacuate,

@@ -10,13 +10,11 @@ use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::limits::check_list_filter;
 use jetstream::api::requests::PageRequest;
 use jetstream::api::responses::{
     ClusterInfo, ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Response,
     StreamNames,
 };
-use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing};
 use jetstream::types::StreamState;
@@ -119,94 +117,82 @@ impl Lists {
 
 impl ClusterState {
     /// The names of the streams that a request asks for, sorted.
-    fn stream_names(
-        &self,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<(Vec<String>, PageRequest), ApiError> {
-        request.admit(cx)?;
-        let requested: PageRequest = request.read_optional(&shapes::STREAM_NAMES_REQUEST, cx)?;
-        check_list_filter(&requested.subject)?;
+    fn stream_names(&self, requested: &PageRequest, request: &Request<'_>) -> Vec<String> {
         let collides =
             |own: &String| subjects_collide(own.as_bytes(), requested.subject.as_bytes());
         let streams = self.meta.assignments().streams(&request.account);
         let configs = streams.map(|stream| &stream.assignment.stream.config);
         let wanted = configs
             .filter(|config| requested.subject.is_empty() || config.subjects.iter().any(collides));
-        Ok((wanted.map(|config| config.name.clone()).collect(), requested))
+        wanted.map(|config| config.name.clone()).collect()
     }
 
     /// The names of a stream's consumers, sorted, if the stream exists.
-    fn consumer_names(
-        &self,
-        stream: &str,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<(Option<Vec<String>>, PageRequest), ApiError> {
-        request.admit(cx)?;
-        let requested = request.read_optional(&shapes::CONSUMERS_REQUEST, cx)?;
-        let found = self.meta.assignments().stream(&request.account, stream);
-        Ok((found.map(|found| found.consumers.keys().cloned().collect()), requested))
+    fn consumer_names(&self, stream: &str, request: &Request<'_>) -> Option<Vec<String>> {
+        let found = self.meta.assignments().stream(&request.account, stream)?;
+        Some(found.consumers.keys().cloned().collect())
     }
 
-    pub(crate) fn name_streams(&self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
-        let names = self.stream_names(request, cx).map(|(names, requested)| {
-            let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
-            StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) }
-        });
-        self.respond_with(&Call::StreamNames, request, names, StreamNames::default(), cx);
+    pub(crate) fn name_streams(
+        &self,
+        requested: &PageRequest,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let names = self.stream_names(requested, request);
+        let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
+        let names = StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) };
+        self.respond(Call::StreamNames.response_type(), request, None, names, cx);
     }
 
     pub(crate) fn name_consumers(
         &self,
         stream: &str,
+        requested: &PageRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
-    ) {
-        let names = self.consumer_names(stream, request, cx).and_then(|(names, requested)| {
-            let names = names.ok_or(ErrorKind::StreamNotFound)?;
-            let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
-            Ok(ConsumerNames { page, consumers: part.to_vec() })
-        });
-        let call = Call::Stream { stream, call: StreamCall::ConsumerNames };
-        self.respond_with(&call, request, names, ConsumerNames::default(), cx);
+    ) -> Result<(), ApiError> {
+        let names = self.consumer_names(stream, request).ok_or(ErrorKind::StreamNotFound)?;
+        let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
+        let kind = Call::Stream { stream, call: StreamCall::ConsumerNames }.response_type();
+        self.respond(kind, request, None, ConsumerNames { page, consumers: part.to_vec() }, cx);
+        Ok(())
     }
 
-    pub(crate) fn list_streams(&mut self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
-        let named = self.stream_names(request, cx);
+    pub(crate) fn list_streams(
+        &mut self,
+        requested: &PageRequest,
+        request: &Request<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), ApiError> {
+        let named = (self.stream_names(requested, request), requested);
         let asset = |name: &str| asset(&request.account, name, None);
-        self.list(Call::StreamList, "streams", named, request, &asset, cx);
+        self.list(Call::StreamList, "streams", named, request, &asset, cx)
     }
 
     pub(crate) fn list_consumers(
         &mut self,
         stream: &str,
+        requested: &PageRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
-    ) {
-        let named = self.consumer_names(stream, request, cx);
-        let named = named.map(|(names, requested)| (names.unwrap_or_default(), requested));
+    ) -> Result<(), ApiError> {
+        let named = (self.consumer_names(stream, request).unwrap_or_default(), requested);
         let asset = |name: &str| asset(&request.account, stream, Some(name));
         let call = Call::Stream { stream, call: StreamCall::ConsumerList };
-        self.list(call, "consumers", named, request, &asset, cx);
+        self.list(call, "consumers", named, request, &asset, cx)
     }
 
     fn list(
         &mut self,
         call: Call<'_>,
         assets: &'static str,
-        named: Result<(Vec<String>, PageRequest), ApiError>,
+        (names, requested): (Vec<String>, &PageRequest),
         request: &Request<'_>,
         asset: &dyn Fn(&str) -> Asset,
         cx: &mut ClusterContext<'_>,
-    ) {
-        let (names, requested) = match self.lists.check_room(&request.account).and(named) {
-            Ok(named) => named,
-            Err(error) => {
-                let empty: List<EmptyBody> = List::empty(assets);
-                return self.respond_with(&call, request, Err(error), empty, cx);
-            }
-        };
+    ) -> Result<(), ApiError> {
+        self.lists.check_room(&request.account)?;
         let (mut page, part) = Page::of(&names, requested.offset, LIST_LIMIT);
         if part.is_empty() {
             page.total = 0;
@@ -266,9 +252,11 @@ impl ClusterState {
             list.found.insert(name.clone(), known);
         }
         if list.missing == 0 || self.lists.pending.len() >= MAX_LISTS {
-            return self.end_list(list, cx);
+            self.end_list(list, cx);
+        } else {
+            self.lists.pending.insert(id, list);
         }
-        self.lists.pending.insert(id, list);
+        Ok(())
     }
 
     fn offline_reason(&self, asset: &Asset) -> Option<String> {

@@ -20,16 +20,15 @@ use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
+use jetstream::api::command::{self, Admission, Body, Command};
 use jetstream::api::decode::{Object, looks_like_json};
 use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::SnapshotRequest;
-use jetstream::api::responses::{EmptyBody, Response, Success};
-use jetstream::api::shapes;
+use jetstream::api::responses::{Response, Success};
 use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::config::RetentionPolicy;
 use jetstream::headers;
 use jetstream::shard::{
-    ClientId, CompletedRequest, ConsumerId, Incoming, Outgoing, Requester as Sender, Target,
+    ClientId, CompletedRequest, ConsumerId, Incoming, Level, Outgoing, Requester as Sender, Target,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -106,29 +105,36 @@ impl<'a> Request<'a> {
         String::from_utf8_lossy(&self.message.reply).into_owned()
     }
 
-    /// Checks the API level that the request requires, and that its account may use JetStream.
-    pub fn admit(&self, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
-        cx.engine.admit_request(&self.account, &self.message.header)
+    /// Decodes and checks the request, as a single server does.
+    pub fn parse(&self, call: &Call<'_>, cx: &mut ClusterContext<'_>) -> Result<Command, ApiError> {
+        let (header, admission) = (&self.message.header, self.admission(cx));
+        self.with_body(cx, |body| command::parse(call, self.subject, header, body, admission))
     }
 
-    /// The same for a request that must have no body.
-    pub fn admit_empty(&self, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
-        self.admit(cx)?;
-        let body = self.message.payload.trim_ascii();
-        if body.is_empty() || body == b"{}" {
-            Ok(())
-        } else {
-            Err(ErrorKind::NotEmptyRequest.into())
+    fn admission(&self, cx: &ClusterContext<'_>) -> Admission {
+        Admission { is_enabled: cx.engine.is_enabled(&self.account), is_clustered: true }
+    }
+
+    fn with_body<T>(
+        &self,
+        cx: &mut ClusterContext<'_>,
+        read: impl FnOnce(&mut Body<'_>) -> T,
+    ) -> T {
+        let mut body = Body::new(&self.message.payload, cx.engine.settings().strict);
+        let value = read(&mut body);
+        if let Some(warning) = body.warning(&self.account, self.subject) {
+            cx.out.log(Level::Warn, &warning);
         }
+        value
     }
 
-    /// Decodes the body.
+    /// Decodes the body of an administration request, which only a cluster has.
     pub fn read<T: DeserializeOwned + Default>(
         &self,
         shape: &'static Object,
         cx: &mut ClusterContext<'_>,
     ) -> Result<T, ApiError> {
-        cx.engine.read_request(self.subject, &self.message.payload, shape, cx.out)
+        self.with_body(cx, |body| body.read(shape))
     }
 
     /// Decodes a body that may be missing.
@@ -336,7 +342,7 @@ impl ClusterState {
         verdict: Result<(), ApiError>,
         cx: &mut ClusterContext<'_>,
     ) {
-        if let Err(error) = request.admit(cx).and(verdict) {
+        if let Err(error) = request.admission(cx).check(&request.message.header).and(verdict) {
             // A successor may have created the asset, or reach its servers.
             let is_isolated = self.groups.is_isolated_leader(self.meta.id, cx.time);
             let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
@@ -563,43 +569,43 @@ impl ClusterState {
         if let Err(error) = self.large_requests.admit(&request.account, bytes, cx.time) {
             return self.refuse(call, request, error, cx);
         }
-        let outcome = match *call {
-            Call::AccountInfo => self.account_info(call, request, cx),
-            Call::StreamNames => return self.name_streams(request, cx),
-            Call::StreamList => return self.list_streams(request, cx),
-            Call::Stream { stream, call: what } => match what {
-                StreamCall::Create => self.create_stream(stream, request, cx),
-                StreamCall::Update => self.update_stream(stream, request, cx),
-                StreamCall::Delete => self.delete_stream(stream, request, cx),
-                StreamCall::CancelMove => request
-                    .admit(cx)
-                    .and_then(|()| self.cancel_move(&request.account, stream, request, cx)),
-                StreamCall::PeerRemove | StreamCall::PeerEvacuate => {
-                    self.remove_stream_peer(stream, call, request, cx)
-                }
-                StreamCall::ConsumerNames => return self.name_consumers(stream, request, cx),
-                StreamCall::ConsumerList => return self.list_consumers(stream, request, cx),
-                StreamCall::Restore => self.assign_restore(stream, request, cx),
-                StreamCall::Info
-                | StreamCall::Purge
-                | StreamCall::MessageGet
-                | StreamCall::MessageDelete
-                | StreamCall::LeaderStepdown
-                | StreamCall::Snapshot => Ok(()),
-            },
-            Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } => {
-                self.create_consumer(stream, request, cx)
+        let (stream, consumer) = (call.stream(), call.consumer());
+        let outcome = request.parse(call, cx).and_then(|command| match command {
+            Command::AccountInfo => self.account_info(call, request, cx),
+            Command::StreamNames(page) => {
+                self.name_streams(&page, request, cx);
+                Ok(())
             }
-            Call::Consumer { stream, consumer, call: what } => match what {
-                ConsumerCall::Delete => self.delete_consumer(stream, consumer, request, cx),
-                ConsumerCall::Pause => return self.pause_consumer(stream, consumer, request, cx),
-                ConsumerCall::PeerRemove | ConsumerCall::PeerEvacuate => {
-                    self.remove_consumer_peer(stream, consumer, call, request, cx)
-                }
-                ConsumerCall::Info | ConsumerCall::Unpin | ConsumerCall::LeaderStepdown => Ok(()),
-            },
-            Call::AccountPurge { .. } | Call::System => Ok(()),
-        };
+            Command::StreamList(page) => self.list_streams(&page, request, cx),
+            Command::CreateStream(body) => self.create_stream(stream, body, request, cx),
+            Command::UpdateStream(body) => self.update_stream(stream, body, request, cx),
+            Command::DeleteStream => self.delete_stream(stream, request, cx),
+            Command::Restore(config) => self.assign_restore(stream, config, request, cx),
+            Command::CancelMove => self.cancel_move(&request.account, stream, request, cx),
+            Command::RemovePeer(peer) if consumer.is_empty() => {
+                self.remove_stream_peer(stream, peer, call, request, cx)
+            }
+            Command::RemovePeer(peer) => {
+                self.remove_consumer_peer(stream, consumer, peer, call, request, cx)
+            }
+            Command::ConsumerNames(page) => self.name_consumers(stream, &page, request, cx),
+            Command::ConsumerList(page) => self.list_consumers(stream, &page, request, cx),
+            Command::CreateConsumer(body) => self.create_consumer(stream, body, request, cx),
+            Command::DeleteConsumer => self.delete_consumer(stream, consumer, request, cx),
+            Command::PauseConsumer(body) => self
+                .propose_pause(stream, consumer, &body, request, cx)
+                .map(|paused| self.respond(call.response_type(), request, None, paused, cx)),
+            // These go to an asset's leader (`asset_of`), or to `administer`.
+            Command::StreamInfo(_)
+            | Command::PurgeStream(_)
+            | Command::GetMessage(_)
+            | Command::DeleteMessage(_)
+            | Command::Snapshot(_)
+            | Command::ConsumerInfo
+            | Command::UnpinConsumer(_)
+            | Command::StepDown(_)
+            | Command::PurgeAccount(_) => Ok(()),
+        });
         if let Err(error) = outcome {
             self.refuse(call, request, error, cx);
         }
@@ -639,8 +645,8 @@ impl ClusterState {
             self.forward(META_SHARD, request, cx);
         } else if self.shards.view.is_leaderless {
             // The asset may still have a leader, whose reply must arrive first.
-            let (kind, error) = (call.response_type(), Some(ErrorKind::ClusterNotAvail.into()));
-            let json = Response { kind, error, body: EmptyBody {} }.to_json();
+            let error = ErrorKind::ClusterNotAvail.into();
+            let json = command::error_response(call, call.response_type(), error);
             cx.engine.reply_later(&request.message.reply, json, cx.now);
         }
     }
@@ -678,7 +684,10 @@ impl ClusterState {
             Call::Stream { call: StreamCall::LeaderStepdown, .. }
             | Call::Consumer { call: ConsumerCall::LeaderStepdown, .. } => {
                 let group = self.group_of(asset, cx.engine);
-                let outcome = request.admit(cx).and_then(|()| self.step_down(group, request, cx));
+                let outcome = request.parse(call, cx).and_then(|command| match command {
+                    Command::StepDown(body) => self.step_down(group, body, cx),
+                    _ => Err(ErrorKind::BadRequest.into()),
+                });
                 self.reply_success(call, request, outcome, cx);
             }
             Call::Stream { call: StreamCall::Info, .. }
@@ -689,9 +698,8 @@ impl ClusterState {
             Call::Stream { call: StreamCall::Snapshot, .. } => {
                 cx.engine.set_old_peers(self.meta_members().iter().any(|peer| self.is_old(*peer)));
                 // The engine reports what is wrong with a request.
-                let requested =
-                    request.read_required::<SnapshotRequest>(&shapes::SNAPSHOT_REQUEST, cx);
-                if requested.is_ok_and(|requested| !requested.no_consumers) {
+                if matches!(request.parse(call, cx), Ok(Command::Snapshot(Ok(it))) if !it.no_consumers)
+                {
                     let remote = RemoteConsumers::new(self.lists.new_inbox());
                     self.back_up(asset.clone(), request, remote, cx.time + REQUEST_WAIT, cx);
                 } else {
@@ -712,7 +720,6 @@ impl ClusterState {
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        request.admit(cx)?;
         let info = cx.engine.account_info_of(self.meta.assignments(), &request.account);
         let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
         if !info.tiers.is_empty() {
@@ -734,7 +741,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Answers a request with an error and no body.
+    /// Answers a request with an error.
     pub(crate) fn refuse(
         &self,
         call: &Call<'_>,
@@ -742,7 +749,12 @@ impl ClusterState {
         error: ApiError,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.respond(call.response_type(), request, Some(error), EmptyBody {}, cx);
+        self.send_and_record(
+            request,
+            &command::error_response(call, call.response_type(), error),
+            true,
+            cx,
+        );
     }
 
     /// Answers a request with `success` or an error.
@@ -757,21 +769,6 @@ impl ClusterState {
         self.respond(call.response_type(), request, outcome.err(), body, cx);
     }
 
-    /// Answers a request; `empty` is the body beside an error.
-    pub(crate) fn respond_with<T: Serialize>(
-        &self,
-        call: &Call<'_>,
-        request: &Request<'_>,
-        outcome: Result<T, ApiError>,
-        empty: T,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        match outcome {
-            Ok(body) => self.respond(call.response_type(), request, None, body, cx),
-            Err(error) => self.respond(call.response_type(), request, Some(error), empty, cx),
-        }
-    }
-
     /// Sends a response of that type, counts it and publishes its audit advisory.
     pub(crate) fn respond(
         &self,
@@ -782,13 +779,22 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) {
         let is_error = error.is_some();
-        let json = Response { kind, error, body }.to_json();
-        self.send_response(&request.message.reply, &json, cx);
+        self.send_and_record(request, &Response { kind, error, body }.to_json(), is_error, cx);
+    }
+
+    fn send_and_record(
+        &self,
+        request: &Request<'_>,
+        json: &[u8],
+        is_error: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.send_response(&request.message.reply, json, cx);
         let replied = CompletedRequest {
             account: &request.account,
             subject: request.subject,
             request: &request.message.payload,
-            response: &json,
+            response: json,
             is_error,
             requester: &RequestInfo(&request.info),
         };

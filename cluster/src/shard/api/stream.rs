@@ -11,8 +11,7 @@ use crate::shard::api::router::Request;
 use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::{PeerRequest, StreamConfigRequest};
-use jetstream::api::shapes;
+use jetstream::api::requests::StreamConfigRequest;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::config::StreamConfig;
 use jetstream::shard::Planned;
@@ -39,13 +38,10 @@ impl ClusterState {
     pub(crate) fn create_stream(
         &mut self,
         stream: &str,
+        StreamConfigRequest { config, pedantic }: StreamConfigRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let StreamConfigRequest { config, pedantic } = read_config(stream, request, cx)?;
-        if stream.contains(['/', '\\']) {
-            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
-        }
         let (catalogue, account) = (self.meta.planned(), &request.account);
         let assignment = match cx.engine.plan_stream(catalogue, account, &config, pedantic)? {
             Planned::There(_) => {
@@ -85,12 +81,12 @@ impl ClusterState {
     pub(crate) fn update_stream(
         &mut self,
         stream: &str,
+        StreamConfigRequest { config, pedantic }: StreamConfigRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let StreamConfigRequest { config, pedantic } = read_config(stream, request, cx)?;
         let (catalogue, account) = (self.meta.planned(), &request.account);
-        let config = cx.engine.plan_stream_update(catalogue, account, &config, pedantic)?;
+        let config = cx.engine.plan_stream_update(catalogue, account, stream, &config, pedantic)?;
         let old = self.planned_stream(account, stream)?;
         self.reconfigure_stream(&old, config, None, request, cx)
     }
@@ -152,7 +148,6 @@ impl ClusterState {
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        request.admit_empty(cx)?;
         let mut assignment = (*self.planned_stream(&request.account, stream)?).clone();
         assignment.client.clone_from(&request.client);
         self.propose(Op::RemoveStream(requested_by(assignment, request)), cx);
@@ -163,13 +158,13 @@ impl ClusterState {
     pub(crate) fn remove_stream_peer(
         &mut self,
         stream: &str,
+        peer: Result<String, ApiError>,
         call: &Call<'_>,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        request.admit(cx)?;
         let old = self.planned_stream(&request.account, stream)?;
-        let peer = read_peer(&old.group, request, cx)?;
+        let peer = find_peer(&old.group, &peer?)?;
         let departure = match call {
             Call::Stream { call: StreamCall::PeerRemove, .. } => Departure::Remove,
             _ => Departure::Evacuate,
@@ -186,27 +181,9 @@ impl ClusterState {
     }
 }
 
-fn read_config(
-    stream: &str,
-    request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
-) -> Result<StreamConfigRequest, ApiError> {
-    request.admit(cx)?;
-    let body: StreamConfigRequest = request.read(&shapes::STREAM_CONFIG_REQUEST, cx)?;
-    if body.config.name == stream { Ok(body) } else { Err(ErrorKind::StreamMismatch.into()) }
-}
-
 /// The peer of `group` that a request names, by server name or by peer id.
-pub(crate) fn read_peer(
-    group: &Group,
-    request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
-) -> Result<PeerId, ApiError> {
-    let PeerRequest { peer, .. } = request.read_required(&shapes::STREAM_PEER_REQUEST, cx)?;
-    if peer.is_empty() {
-        return Err(ErrorKind::BadRequest.into());
-    }
-    let mut candidates = [Some(peer_id(&peer)), peer_of(&peer)].into_iter().flatten();
+pub(crate) fn find_peer(group: &Group, peer: &str) -> Result<PeerId, ApiError> {
+    let mut candidates = [Some(peer_id(peer)), peer_of(peer)].into_iter().flatten();
     candidates.find(|peer| group.involves(*peer)).ok_or(ErrorKind::ClusterPeerNotMember.into())
 }
 

@@ -5,11 +5,9 @@ use crate::meta::nodes::peer_id;
 use crate::meta::placement::shuffle;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
-use crate::shard::api::router::Request;
 use crate::shard::{ClusterContext, ClusterState, Settings, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::StepdownRequest;
-use jetstream::api::shapes;
 use jetstream::config::Placement;
 use jetstream::shard::{GroupId, Level};
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,10 +71,9 @@ impl ClusterState {
     pub(crate) fn step_down(
         &mut self,
         id: Option<GroupId>,
-        request: &Request<'_>,
+        StepdownRequest { placement }: StepdownRequest,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let StepdownRequest { placement } = request.read_optional(&shapes::STEPDOWN_REQUEST, cx)?;
         let Some(id) = id else { return Ok(()) };
         let successor = placement.map(|placement| self.successor(id, &placement)).transpose()?;
         self.transfer(id, successor, cx);

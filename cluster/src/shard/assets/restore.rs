@@ -17,9 +17,7 @@ use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::RestoreRequest;
 use jetstream::api::responses::{Response, RestoreStarted};
-use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::shard::{Level, Planned, RestoreId};
 use std::sync::Arc;
@@ -42,19 +40,10 @@ impl ClusterState {
     pub(crate) fn assign_restore(
         &mut self,
         stream: &str,
+        mut config: jetstream::config::StreamConfig,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let RestoreRequest { mut config } = request.read_required(&shapes::RESTORE_REQUEST, cx)?;
-        if config.name.is_empty() {
-            stream.clone_into(&mut config.name);
-        }
-        if config.name != stream {
-            return Err(ErrorKind::StreamMismatch.into());
-        }
-        if stream.contains(['/', '\\']) {
-            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
-        }
         let (catalogue, account) = (self.meta.planned(), &request.account);
         if self.meta.planned().stream(account, stream).is_some() {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());

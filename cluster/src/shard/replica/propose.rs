@@ -11,10 +11,9 @@ use crate::raft::Time;
 use crate::shard::api::router::Request;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
+use jetstream::api::command::Command;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{self, MessageDeleteRequest};
-use jetstream::api::responses::{Purged, Success};
-use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::consumer::ConsumerOp;
 use jetstream::shard::{AssetId, ConsumerId, GroupId, Incoming, Level, StreamId};
@@ -162,46 +161,38 @@ impl ClusterState {
             subject: request.subject.to_owned(),
             reply: String::from_utf8_lossy(&request.message.reply).into_owned(),
         };
-        let op = match call {
-            Call::Stream { call: StreamCall::Purge, .. } => {
-                let purge = purge_of(id, requested(), request, cx).map(StreamOp::Purge);
-                purge.map_err(|error| {
-                    self.respond_with(call, request, Err(error), Purged::default(), cx)
-                })
+        if !matches!(call, Call::Stream { call: StreamCall::Purge | StreamCall::MessageDelete, .. })
+        {
+            return false;
+        }
+        let command = request.parse(call, cx);
+        let Some(stream) = cx.engine.replica(id) else { return false };
+        let op = match command {
+            Ok(Command::PurgeStream(body)) => purge_of(stream, requested(), body)
+                .map(StreamOp::Purge)
+                .inspect(|_| stream.purge_proposed()),
+            Ok(Command::DeleteMessage(body)) => {
+                delete_of(stream, requested(), &body).map(StreamOp::Delete)
             }
-            Call::Stream { call: StreamCall::MessageDelete, .. } => {
-                let delete = delete_of(id, requested(), request, cx).map(StreamOp::Delete);
-                delete.map_err(|error| {
-                    self.respond_with(call, request, Err(error), Success::default(), cx)
-                })
-            }
-            _ => return false,
+            Ok(_) => return false,
+            Err(error) => Err(error),
         };
-        if let Ok(op) = op {
-            if let (StreamOp::Purge(_), Some(stream)) = (&op, cx.engine.replica(id)) {
-                stream.purge_proposed();
-            }
-            self.propose_for_stream(group, id, Some(op), cx);
+        match op {
+            Ok(op) => self.propose_for_stream(group, id, Some(op), cx),
+            Err(error) => self.refuse(call, request, error, cx),
         }
         true
     }
 }
 
 fn purge_of(
-    id: StreamId,
+    stream: &Stream,
     requested: ClientRequest,
-    request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
+    body: Option<requests::PurgeRequest>,
 ) -> Result<Purge, ApiError> {
-    cx.engine.admit_request(&request.account, &request.message.header)?;
-    let body = &request.message.payload;
-    let last = cx.engine.stream(id).map_or(0, Stream::expected_last);
+    let last = stream.expected_last();
     let mut wanted = None;
-    if !body.trim_ascii().is_empty() {
-        let shape = &shapes::STREAM_PURGE_REQUEST;
-        let read: requests::PurgeRequest =
-            cx.engine.read_request(request.subject, body, shape, cx.out)?;
-        let requests::PurgeRequest { mut sequence, keep, filter } = read;
+    if let Some(requests::PurgeRequest { mut sequence, keep, filter }) = body {
         // A reference server that replays a filtered purge would also purge later messages. And all
         // replicas must continue at the same sequence, which must be one that they can store.
         if (!filter.is_empty() && filter != ">") || sequence > MAX_SEQUENCE {
@@ -211,27 +202,18 @@ fn purge_of(
     }
     let PurgeRequest { sequence, keep, .. } = wanted.clone().unwrap_or_default();
     let (filter, below) = (SubjectFilter::All, StreamSequence::new(sequence));
-    cx.engine.check_removal(id, Some(&store::PurgeRequest { filter, below, keep }))?;
+    stream.check_purge(&store::PurgeRequest { filter, below, keep })?;
     Ok(Purge { requested, last, request: wanted })
 }
 
 fn delete_of(
-    id: StreamId,
+    stream: &Stream,
     requested: ClientRequest,
-    request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
+    read: &MessageDeleteRequest,
 ) -> Result<Delete, ApiError> {
-    cx.engine.admit_request(&request.account, &request.message.header)?;
-    let body = &request.message.payload;
-    if body.trim_ascii().is_empty() {
-        return Err(ErrorKind::BadRequest.into());
-    }
-    let shape = &shapes::MSG_DELETE_REQUEST;
-    let read: MessageDeleteRequest =
-        cx.engine.read_request(request.subject, body, shape, cx.out)?;
-    cx.engine.check_removal(id, None)?;
+    stream.check_delete()?;
     // A reference server that replays the entry would delete the message that gets this sequence later.
-    if read.sequence > cx.engine.stream(id).map_or(0, Stream::expected_last) {
+    if read.sequence > stream.expected_last() {
         return Err(ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof));
     }
     Ok(Delete { requested, sequence: read.sequence, no_erase: read.no_erase })

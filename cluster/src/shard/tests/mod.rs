@@ -32,6 +32,7 @@ mod replay;
 mod replication;
 mod requests;
 mod resources;
+mod same_replies;
 mod scaling;
 mod scenarios;
 mod script;

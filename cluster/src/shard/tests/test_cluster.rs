@@ -325,6 +325,24 @@ impl TestCluster {
 
     /// The same with one server for each profile.
     pub fn of(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
+        let mut cluster = TestCluster::started(profiles, settings, seed);
+        cluster.notify();
+        cluster.wait_until("a meta leader", |cluster| cluster.meta_leader().is_some());
+        cluster.run_for(Duration::from_secs(2));
+        cluster
+    }
+
+    /// One server that is in no cluster.
+    pub fn standalone() -> TestCluster {
+        let profile = Profile {
+            shards: 1,
+            configure: |settings| settings.clustered = None,
+            ..Profile::default()
+        };
+        TestCluster::started(vec![profile], Settings::default(), 0)
+    }
+
+    fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
         let servers = profiles.len();
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut cluster = TestCluster {
@@ -344,9 +362,6 @@ impl TestCluster {
             told: now,
         };
         (0..servers).for_each(|server| cluster.start(server));
-        cluster.notify();
-        cluster.wait_until("a meta leader", |cluster| cluster.meta_leader().is_some());
-        cluster.run_for(Duration::from_secs(2));
         cluster
     }
 
@@ -395,6 +410,9 @@ impl TestCluster {
                     owns_cluster_traffic: profile.owns_cluster_traffic,
                 },
             );
+        }
+        if settings.clustered.is_none() {
+            return;
         }
         let settings = Settings {
             server_name: name(server),

@@ -3,15 +3,11 @@
 //! The shard that receives such a request validates it, gathers the data from all shards ([`Shard::gather`]), and
 //! then answers. It serves other requests meanwhile.
 
-use super::dispatch::{
-    ApiResponse, ApiResult, Body, PendingRequest, Request, respond, response_or_error,
-};
+use super::dispatch::{ApiResult, PendingRequest, Request, Served};
 use super::info::InfoOptions;
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::limits::check_list_filter;
 use crate::api::requests::PageRequest;
 use crate::api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
-use crate::api::subjects::Call;
 use crate::config::StreamConfig;
 use crate::disk::hide_dir;
 use crate::shard::accounts::account::StreamSums;
@@ -42,19 +38,13 @@ fn merged(parts: Vec<Listed>) -> Listed {
 }
 
 impl Shard {
-    /// Returns the reply if the request is refused. Otherwise the reply is sent once all shards have replied.
+    /// The reply is sent once all shards have replied.
     pub(crate) fn account_info_request(
         &mut self,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let call = Call::AccountInfo;
-        if let Err(error) = self.admit(request) {
-            let mut refusal = response_or_error::<()>(&call, Err(error));
-            refusal.is_error &= self.is_enabled(request.account);
-            return Some(refusal);
-        }
+    ) -> Served {
         let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
@@ -62,12 +52,12 @@ impl Shard {
             move |engine, parts: Vec<StreamSums>, now, out| {
                 let info = engine.account_info_with(&waiting.account, &parts);
                 let outcome = info.ok_or_else(|| ErrorKind::NotEnabledForAccount.into());
-                waiting.respond(engine, response_or_error(&call, outcome), now, out);
+                waiting.respond(engine, outcome.map(|info| (info, None)), now, out);
             },
             now,
             out,
         );
-        None
+        Ok(None)
     }
 
     /// This shard's streams of an account whose subjects overlap `subject`, each with its id or offline reason.
@@ -89,18 +79,10 @@ impl Shard {
     pub(crate) fn stream_names(
         &mut self,
         request: &Request<'_>,
-        body: Body<PageRequest>,
+        PageRequest { offset, subject }: PageRequest,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let call = Call::StreamNames;
-        let requested = self.admit(request).and_then(|()| body.get(request, out)).and_then(
-            |requested: PageRequest| check_list_filter(&requested.subject).map(|()| requested),
-        );
-        let PageRequest { offset, subject } = match requested {
-            Ok(requested) => requested,
-            Err(error) => return Some(respond(&call, Err(error), StreamNames::default())),
-        };
+    ) -> Served {
         let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
@@ -110,12 +92,12 @@ impl Shard {
                 let (page, part) = Page::of(&all, offset, NAMES_LIMIT);
                 let names: Vec<String> = part.iter().map(|(name, _)| name.clone()).collect();
                 let names = StreamNames { page, streams: (!names.is_empty()).then_some(names) };
-                waiting.respond(engine, response_or_error(&call, Ok(names)), now, out);
+                waiting.respond(engine, Ok((names, None)), now, out);
             },
             now,
             out,
         );
-        None
+        Ok(None)
     }
 
     /// Answers like [`Shard::account_info_request`]. The shards are asked twice: for their names, which
@@ -123,19 +105,10 @@ impl Shard {
     pub(crate) fn stream_list(
         &mut self,
         request: &Request<'_>,
-        body: Body<PageRequest>,
+        PageRequest { offset, subject }: PageRequest,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let requested = self.admit(request).and_then(|()| body.get(request, out)).and_then(
-            |requested: PageRequest| check_list_filter(&requested.subject).map(|()| requested),
-        );
-        let PageRequest { offset, subject } = match requested {
-            Ok(requested) => requested,
-            Err(error) => {
-                return Some(respond(&Call::StreamList, Err(error), List::<()>::empty("streams")));
-            }
-        };
+    ) -> Served {
         let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
         self.gather(
             waiting.bytes(),
@@ -149,7 +122,7 @@ impl Shard {
             now,
             out,
         );
-        None
+        Ok(None)
     }
 
     /// Gathers the infos of a page. A stream that was deleted since its name was gathered is left out.
@@ -180,7 +153,7 @@ impl Shard {
                 infos.truncate(page.limit);
                 let assets = BTreeMap::from([("streams", infos)]);
                 let list = List { page, assets, missing, offline };
-                waiting.respond(engine, response_or_error(&Call::StreamList, Ok(list)), now, out);
+                waiting.respond(engine, Ok((list, None)), now, out);
             },
             now,
             out,
@@ -195,12 +168,7 @@ impl Shard {
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        if account.contains(['/', '\\']) {
-            let text = "account name can not contain path separators";
-            let refused = Err(ErrorKind::StreamGeneral.with(text));
-            return Some(response_or_error::<()>(&Call::AccountPurge { account }, refused));
-        }
+    ) -> Served {
         let has_account = self.accounts.contains_key(account);
         let count = self.catalog.assignments().configs(account).count();
         let text = format!(
@@ -212,7 +180,7 @@ impl Shard {
         let (account, origin) = (account.to_owned(), self.shard.index);
         let purge = Purge { account, requester, origin, outcome: Ok(()) };
         self.on_shard(0, |engine, now, out| engine.purge_shard(purge, now, out), now, out);
-        None
+        Ok(None)
     }
 
     /// Deletes this shard's streams of an account, one in each turn. Then the next shard follows.
@@ -271,10 +239,12 @@ impl Shard {
         let Purge { account, requester, outcome, .. } = purge;
         self.exchange.remove_waiting(requester.bytes());
         let removed = outcome.and_then(|()| self.remove_account_directory(&account));
-        let awaited = removed.as_ref().ok().copied().flatten();
-        let outcome = removed.map(|_| Initiated { initiated: true });
-        let response = response_or_error(&Call::AccountPurge { account: &account }, outcome);
-        requester.respond(self, response.once_durable(awaited), now, out);
+        requester.respond(
+            self,
+            removed.map(|awaited| (Initiated { initiated: true }, awaited)),
+            now,
+            out,
+        );
     }
 
     fn check_not_opening(&self, account: &str) -> ApiResult<()> {

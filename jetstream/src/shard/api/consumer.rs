@@ -1,17 +1,10 @@
 //! Requests about consumers.
 
-use super::dispatch::{
-    ApiResponse, ApiResult, Body, Request, check_level, respond, response_or_error,
-};
-use crate::api::decode::is_empty;
+use super::dispatch::{ApiResult, Request, Served};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest, PauseRequest, UnpinRequest};
-use crate::api::responses::{EmptyBody, Paused, Success};
-use crate::api::shapes;
-use crate::api::subjects::ConsumerCall;
+use crate::api::responses::{EmptyBody, Paused};
 use crate::config::ConsumerConfig;
-use crate::consumer::config::request;
-use crate::consumer::config::validate::is_valid_group;
 use crate::consumer::reset::sequence_of;
 use crate::consumer::{ConsumerInfo, Counted};
 use crate::headers;
@@ -43,34 +36,26 @@ impl Shard {
     pub(crate) fn consumer_create(
         &mut self,
         request: &Request<'_>,
-        body: Body<CreateConsumerRequest>,
+        requested: CreateConsumerRequest,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let checked = body.get(request, out).map_err(Some).and_then(|mut requested| {
-            self.admit(request)?;
-            request::check(request.subject, &requested.stream_name, &mut requested.config)?;
-            self.check_online(request.account, request.stream())?;
-            let stream = self.find_stream(request, request.stream())?;
-            let identity = self.check_identity(request, stream, &requested.config)?;
-            Ok((stream, identity, self.plan_requested_consumer(stream, &requested)?, requested))
-        });
-        match checked {
-            // Some malformed subjects get no reply.
-            Err(error) => Some(response_or_error::<()>(&request.call, Err(error?))),
-            Ok((stream, identity, ConsumerPlan::Create(config), requested)) => {
+    ) -> Served {
+        self.check_online(request.account, request.call.stream())?;
+        let stream = self.find_stream(request, request.call.stream())?;
+        let identity = self.check_identity(request, stream, &requested.config)?;
+        match self.plan_requested_consumer(stream, &requested)? {
+            ConsumerPlan::Create(config) => {
                 self.create_planned(request, stream, config, requested, identity, now, out)
             }
-            Ok((stream, identity, ConsumerPlan::Update(id, config), requested)) => self
-                .update_planned(
-                    request,
-                    (stream, id),
-                    config,
-                    requested.action,
-                    identity,
-                    now,
-                    out,
-                ),
+            ConsumerPlan::Update(id, config) => self.update_planned(
+                request,
+                (stream, id),
+                config,
+                requested.action,
+                identity,
+                now,
+                out,
+            ),
         }
     }
 
@@ -84,9 +69,9 @@ impl Shard {
         identity: Option<String>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
+    ) -> Served {
         let Some((name, cost, create)) = self.consumer_creator(stream, config, now) else {
-            return Some(response_or_error::<()>(&request.call, Err(self.stream_gone(request))));
+            return Err(self.stream_gone(request));
         };
         self.serve_on_store(
             request,
@@ -112,14 +97,18 @@ impl Shard {
                     made.and_then(|made| shard.add_consumer(stream, made, now, out)).map_err(
                         |error| {
                             not_created(
-                                &format!("{} > {} > {name}", request.account, request.stream()),
+                                &format!(
+                                    "{} > {} > {name}",
+                                    request.account,
+                                    request.call.stream()
+                                ),
                                 &error,
                                 out,
                             )
                         },
                     )
                 });
-                Some(shard.consumer_response(request, id, SyncTarget::Creation, identity, now, out))
+                shard.consumer_response(request, id, SyncTarget::Creation, identity, now, out)
             },
             now,
             out,
@@ -137,7 +126,7 @@ impl Shard {
         identity: Option<String>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
+    ) -> Served {
         let count = self.streams.consumer(id).and_then(|it| it.consumer.count_of_update(&config));
         let cost = self.cost_on(stream, count.is_some(), false);
         let count = move |store: &mut dyn Store| count.map(|count| count.of(store));
@@ -152,14 +141,14 @@ impl Shard {
                         shard.update_consumer(id, config, action, now, out)
                     })
                 });
-                Some(shard.consumer_response(
+                shard.consumer_response(
                     request,
                     updated.map(|()| id),
                     SyncTarget::Consumer,
                     identity,
                     now,
                     out,
-                ))
+                )
             },
             now,
             out,
@@ -176,16 +165,16 @@ impl Shard {
         identity: Option<String>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResponse {
+    ) -> Served {
         let awaited = id.as_ref().ok().copied().map(awaited);
         let info = id.and_then(|id| {
             Ok(self.consumer_info(id, true, now, out).ok_or(ErrorKind::ConsumerNotFound)?)
         });
-        let response = response_or_error(&request.call, info).once_durable(awaited);
-        match identity.filter(|_| !response.is_error) {
+        let response = request.response(info?).once_durable(awaited);
+        Ok(Some(match identity {
             Some(identity) => response.with_field(headers::STREAM_IDENTITY, &identity),
             None => response,
-        }
+        }))
     }
 
     /// Runs `change` while a consumer has a count that was made for it, which is valid only that long.
@@ -266,61 +255,14 @@ impl Shard {
         }
     }
 
-    pub(crate) fn consumer_call(
+    pub(crate) fn consumer_info_request(
         &mut self,
-        what: ConsumerCall,
-        request: &Request<'_>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let (call, stream, consumer) = (&request.call, request.stream(), request.consumer());
-        let is_silent = matches!(what, ConsumerCall::Pause | ConsumerCall::Unpin);
-        if is_silent && self.is_offline(request.account, stream) {
-            return None;
-        }
-        Some(match what {
-            ConsumerCall::Info => {
-                let outcome = self.consumer_info_request(stream, consumer, request, now, out);
-                response_or_error(call, outcome)
-            }
-            ConsumerCall::Delete => {
-                match self.delete_consumer_request(stream, consumer, request, now, out) {
-                    Ok(awaited) => {
-                        let deleted =
-                            respond(call, Ok(Success { success: true }), Success::default());
-                        deleted.once_durable(awaited)
-                    }
-                    Err(error) => respond(call, Err(error), Success::default()),
-                }
-            }
-            ConsumerCall::Pause => {
-                let shape = &shapes::CONSUMER_PAUSE_REQUEST;
-                return self.with_optional_body(request, shape, Shard::pause_request, now, out);
-            }
-            ConsumerCall::Unpin => {
-                let outcome = self.unpin_request(stream, consumer, request, now, out);
-                respond(call, outcome, EmptyBody {})
-            }
-            ConsumerCall::LeaderStepdown
-            | ConsumerCall::PeerRemove
-            | ConsumerCall::PeerEvacuate => {
-                respond(call, Err(ErrorKind::ClusterRequired.into()), EmptyBody {})
-            }
-        })
-    }
-
-    fn consumer_info_request(
-        &mut self,
-        stream: &str,
-        consumer: &str,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<ConsumerInfo> {
-        if !is_empty(request.body) {
-            return Err(ErrorKind::NotEmptyRequest.into());
-        }
-        self.admit(request)?;
+        let (stream, consumer) = (request.call.stream(), request.call.consumer());
+
         if let Some(error) = self.offline_consumer(request.account, stream, consumer) {
             return Err(error);
         }
@@ -330,18 +272,13 @@ impl Shard {
     }
 
     /// Returns what the reply must wait for until the deletion is durable, if anything.
-    fn delete_consumer_request(
+    pub(crate) fn delete_consumer_request(
         &mut self,
-        stream: &str,
-        consumer: &str,
         request: &Request<'_>,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<Option<SyncTarget>> {
-        self.admit(request)?;
-        if !is_empty(request.body) {
-            return Err(ErrorKind::NotEmptyRequest.into());
-        }
+        let (stream, consumer) = (request.call.stream(), request.call.consumer());
         if let Some(deleted) = self.delete_offline_consumer(request.account, stream, consumer) {
             return deleted.map(Some);
         }
@@ -357,30 +294,14 @@ impl Shard {
         Ok(outlives.then(|| self.keep_removed(request.account, dir)))
     }
 
-    fn pause_request(
-        &mut self,
-        request: &Request<'_>,
-        body: Body<PauseRequest>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let outcome =
-            body.get(request, out).and_then(|requested| self.pause(request, requested, now, out));
-        let empty = Paused { paused: false, pause_until: DateTime::ZERO, pause_remaining: 0 };
-        let changed = self.find_consumer(request, request.stream(), request.consumer()).ok();
-        Some(respond(&request.call, outcome, empty).once_durable(changed.map(SyncTarget::Consumer)))
-    }
-
-    fn pause(
+    pub(crate) fn pause(
         &mut self,
         request: &Request<'_>,
         requested: PauseRequest,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<Paused> {
-        check_level(request)?;
-        self.admit(request)?;
-        let id = self.find_consumer(request, request.stream(), request.consumer())?;
+    ) -> Served {
+        let id = self.find_consumer(request, request.call.stream(), request.call.consumer())?;
         let paused = self.with_consumer(id, now, out, |entry, turn| {
             entry.consumer.pause(turn, requested.pause_until)?;
             let remaining = entry.consumer.pause_remaining(turn.now);
@@ -392,32 +313,18 @@ impl Shard {
                     .map_or(0, |left| i64::try_from(left.as_nanos()).unwrap_or(i64::MAX)),
             })
         });
-        paused.unwrap_or_else(|| Err(ErrorKind::ConsumerNotFound.into()))
+        let paused: ApiResult<_> = paused.ok_or(ErrorKind::ConsumerNotFound)?;
+        Ok(Some(request.response(paused?).once_durable(Some(SyncTarget::Consumer(id)))))
     }
 
-    fn unpin_request(
+    pub(crate) fn unpin_request(
         &mut self,
-        stream: &str,
-        consumer: &str,
         request: &Request<'_>,
+        requested: UnpinRequest,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<EmptyBody> {
-        check_level(request)?;
-        if request.body.trim_ascii().is_empty() {
-            return Err(ErrorKind::InvalidJson.with("unexpected end of JSON input"));
-        }
-        let requested: UnpinRequest =
-            crate::api::decode::decode(request.body, &shapes::CONSUMER_UNPIN_REQUEST, false)
-                .map_err(|error| ErrorKind::InvalidJson.with(error))?;
-        if requested.group.is_empty() {
-            return Err(ErrorKind::InvalidJson.with("consumer group not specified"));
-        }
-        if !is_valid_group(&requested.group) {
-            return Err(ErrorKind::ConsumerInvalidGroupName.into());
-        }
-        self.admit(request)?;
-        let id = self.find_consumer(request, stream, consumer)?;
+        let id = self.find_consumer(request, request.call.stream(), request.call.consumer())?;
         let unpinned = self.with_consumer(id, now, out, |entry, turn| {
             if !entry.consumer.config().priority_groups.contains(&requested.group) {
                 return Err(ErrorKind::ConsumerInvalidPriorityGroup.into());

@@ -1,16 +1,16 @@
 //! Requests to the API: from the subject to the reply.
 //!
-//! Each request is handled once. A handler returns its response, or `None` if there is none or it is
-//! sent later. One that needs a job hands the rest of its work to [`Shard::with_body`] or
-//! [`Shard::serve_on_store`].
+//! Each request is parsed into a [`Command`] and handled once. A handler that needs a job hands the
+//! rest of its work to [`Shard::serve_on_store`].
 
-use crate::api::decode::{Object, decode, looks_like_json};
+use crate::api::command::{self, Admission, Body, Command};
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::limits::check_request_size;
-use crate::api::responses::{EmptyBody, Response};
+use crate::api::limits::MAX_REQUEST_BYTES;
+use crate::api::responses::Response;
 use crate::api::subjects::{Call, is_direct, is_for_cluster};
-use crate::api::{level, shapes};
+use crate::api::subjects::{ConsumerCall, StreamCall};
 use crate::headers;
+use crate::shard::Level;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::job::{Continuation, JobClass};
 use crate::shard::scheduler::store_jobs::{Cost, Moment};
@@ -20,7 +20,6 @@ use crate::store::Store;
 use crate::util::time::Timestamp;
 use bytes::Bytes;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::sync::atomic::Ordering;
 
 /// The client that sent a request.
@@ -87,8 +86,8 @@ pub(crate) struct Request<'a> {
     pub account: &'a str,
     pub subject: &'a str,
     pub header: &'a [u8],
-    pub body: &'a Bytes,
-    /// The message of which subject, header and body are parts.
+
+    /// The message of which subject and header are parts.
     pub message: &'a Incoming,
     pub requester: &'a dyn Requester,
     pub call: Call<'a>,
@@ -102,41 +101,42 @@ impl<'a> Request<'a> {
         message: &'a Incoming,
         requester: &'a dyn Requester,
     ) -> Request<'a> {
-        let (header, body) = (&*message.header, &message.payload);
-        Request { account, subject, header, body, message, requester, call }
+        Request { account, subject, header: &message.header, message, requester, call }
     }
 
-    /// The stream that the subject names; empty if it names none.
-    pub fn stream(&self) -> &'a str {
-        match self.call {
-            Call::Stream { stream, .. }
-            | Call::ConsumerCreate { stream }
-            | Call::ConsumerDurableCreate { stream }
-            | Call::Consumer { stream, .. } => stream,
-            _ => "",
-        }
+    /// The `type` of the reply. A Go server asks for a stream's info in place of a repeated creation.
+    pub fn response_type(&self) -> String {
+        let is_create = matches!(self.call, Call::Stream { call: StreamCall::Info, .. })
+            && headers::value(self.header, headers::RESPONSE_TYPE) == Some(b"create");
+        let create = Call::Stream { stream: "", call: StreamCall::Create };
+        if is_create { create } else { self.call }.response_type()
     }
 
-    /// The same for the consumer.
-    pub fn consumer(&self) -> &'a str {
-        if let Call::Consumer { consumer, .. } = self.call { consumer } else { "" }
+    /// A successful reply.
+    pub fn response(&self, body: impl Serialize) -> ApiResponse {
+        ApiResponse::new(Response { kind: self.response_type(), error: None, body }.to_json())
+    }
+
+    /// The reply to a request that is refused.
+    pub fn refusal(&self, error: ApiError) -> ApiResponse {
+        let is_delayed =
+            error.is(ErrorKind::StreamOfflineReason) || error.is(ErrorKind::ConsumerOfflineReason);
+        let json = command::error_response(&self.call, self.response_type(), error);
+        ApiResponse { is_error: true, is_delayed, ..ApiResponse::new(json) }
+    }
+
+    /// The reply to a valid removal that has failed. The reference does not count it as an error.
+    pub fn failure(&self, error: ApiError) -> ApiResponse {
+        ApiResponse { is_error: false, ..self.refusal(error) }
+    }
+
+    /// Returns the command, and a warning for the log.
+    fn parse(&self, admission: Admission, is_strict: bool) -> Parsed {
+        let mut body = Body::new(&self.message.payload, is_strict);
+        let command = command::parse(&self.call, self.subject, self.header, &mut body, admission);
+        (command, body.warning(self.account, self.subject))
     }
 }
-
-/// A decoded request body. Its handler decides when an error in it is reported, because the reference
-/// orders errors differently for each call.
-pub(crate) struct Body<T>(ApiResult<Reading<T>>);
-
-impl<T> Body<T> {
-    /// The value. Logs an error of strict decoding that the server ignores.
-    pub fn get(self, request: &Request<'_>, out: &mut dyn Host) -> ApiResult<T> {
-        self.0?.report(format_args!("{} > {}", request.account, request.subject), out)
-    }
-}
-
-/// The handler of a request with a body.
-type Handler<T> =
-    fn(&mut Shard, &Request<'_>, Body<T>, Timestamp, &mut dyn Host) -> Option<ApiResponse>;
 
 /// The approximate size of a waiting request's client info.
 const REQUESTER_BYTES: usize = 1 << 10;
@@ -161,37 +161,45 @@ impl PendingRequest {
         size(&self.message) + REQUESTER_BYTES
     }
 
+    pub fn request(&self) -> Request<'_> {
+        // The subject has been parsed before.
+        let subject = std::str::from_utf8(&self.message.subject).unwrap_or_default();
+        let call = Call::parse(subject).unwrap_or(Call::System);
+        Request::new(&self.account, subject, call, &self.message, &self.requester)
+    }
+
+    /// Replies with a body once `awaited` is durable, or with an error.
     pub fn respond(
         &self,
-        engine: &mut Shard,
-        response: ApiResponse,
+        shard: &mut Shard,
+        outcome: ApiResult<(impl Serialize, Option<SyncTarget>)>,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        engine.send_response(&self.account, &self.message, &self.requester, response, now, out);
+        let request = self.request();
+        let served =
+            outcome.map(|(body, awaited)| Some(request.response(body).once_durable(awaited)));
+        shard.reply(&request, served, now, out);
     }
 
     /// Makes a continuation that runs the rest of a handler, and sends its response.
     pub fn then(
         self,
-        rest: impl FnOnce(&mut Shard, &Request<'_>, Timestamp, &mut dyn Host) -> Option<ApiResponse>
-        + Send
-        + 'static,
+        rest: impl FnOnce(&mut Shard, &Request<'_>, Timestamp, &mut dyn Host) -> Served + Send + 'static,
     ) -> Continuation {
         Box::new(move |shard, now, out| {
-            let subject = std::str::from_utf8(&self.message.subject).unwrap_or_default();
-            let Some(call) = Call::parse(subject) else { return };
-            let request =
-                Request::new(&self.account, subject, call, &self.message, &self.requester);
-            if let Some(response) = rest(shard, &request, now, out) {
-                self.respond(shard, response, now, out);
-            }
+            let request = self.request();
+            let served = rest(shard, &request, now, out);
+            shard.reply(&request, served, now, out);
         })
     }
 }
 
 /// The body of a successful reply, or the error.
 pub(crate) type ApiResult<T> = Result<T, ApiError>;
+
+/// What a handler returns. `None` means that the reply is sent later.
+pub(crate) type Served = ApiResult<Option<ApiResponse>>;
 
 impl ApiResponse {
     /// A successful reply.
@@ -213,39 +221,9 @@ impl ApiResponse {
     }
 }
 
-/// Builds the reply for an outcome; `empty` is the body that accompanies an error.
-pub(crate) fn respond<T: Serialize>(
-    call: &Call<'_>,
-    outcome: ApiResult<T>,
-    empty: T,
-) -> ApiResponse {
-    let (body, error) = match outcome {
-        Ok(body) => (body, None),
-        Err(error) => (empty, Some(error)),
-    };
-    let is_error = error.is_some();
-    let is_delayed = error.as_ref().is_some_and(|error| {
-        error.is(ErrorKind::StreamOfflineReason) || error.is(ErrorKind::ConsumerOfflineReason)
-    });
-    let json = Response { kind: call.response_type(), error, body }.to_json();
-    ApiResponse { is_error, is_delayed, ..ApiResponse::new(json) }
-}
-
-/// Builds the reply for an outcome; an error has no body.
-pub(crate) fn response_or_error<T: Serialize>(
-    call: &Call<'_>,
-    outcome: ApiResult<T>,
-) -> ApiResponse {
-    match outcome {
-        Ok(body) => {
-            ApiResponse::new(Response { kind: call.response_type(), error: None, body }.to_json())
-        }
-        Err(error) => respond(call, Err(error), EmptyBody {}),
-    }
-}
-
 impl Shard {
-    /// Handles an API request.
+    /// Handles an API request. A job parses one with a long body, which then goes behind whatever
+    /// waits for its stream.
     pub(crate) fn api(
         &mut self,
         account: &str,
@@ -257,60 +235,100 @@ impl Shard {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
         let Some(call) = self.call(account, subject) else { return };
         let request = Request::new(account, subject, call, message, requester);
-        if self.takes_request(account, &call, now)
-            && let Some(response) = self.respond(&request, now, out)
-        {
-            self.send_response(account, message, requester, response, now, out);
+        if !self.takes_request(account, &call, now) || self.ignores(&request) {
+            return;
         }
-    }
-
-    /// Decodes a request's body and calls `handler`. A long body is decoded by a job; the request then
-    /// goes behind whatever waits for its stream.
-    pub(crate) fn with_body<T: DeserializeOwned + Send + 'static>(
-        &mut self,
-        request: &Request<'_>,
-        shape: &'static Object,
-        handler: Handler<T>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let (size, strict) = (check_request_size(request.body.len()), self.settings.strict);
-        if size.is_err() || request.body.len() <= LONG_BODY {
-            let body = Body(size.map(|()| Reading::of(request.body, shape, strict)));
-            return handler(self, request, body, now, out);
+        let admission = Admission { is_enabled: self.is_enabled(account), is_clustered: false };
+        let (body, is_strict) = (&message.payload, self.settings.strict);
+        if !(LONG_BODY + 1..=MAX_REQUEST_BYTES).contains(&body.len()) || call == Call::System {
+            let served = self.execute(&request, request.parse(admission, is_strict), now, out);
+            return self.reply(&request, served, now, out);
         }
-        let (pending, bytes) = (PendingRequest::new(request), request.body.clone());
+        let pending = PendingRequest::new(&request);
         let charge = self.backlog.charge(pending.bytes());
-        let decode = move || Body(Ok(Reading::of(&bytes, shape, strict)));
-        self.spawn(JobClass::Long, request.account, decode, move |shard, body, now, out| {
+        let parse = move || (pending.request().parse(admission, is_strict), pending);
+        self.spawn(JobClass::Long, account, parse, move |shard, (parsed, pending), now, out| {
             let queued =
                 shard.queued_stream(Target::Api, &pending.account, &pending.message.subject);
             let rest = pending.then(move |shard, request, now, out| {
                 drop(charge);
-                handler(shard, request, body, now, out)
+                if admission.is_enabled && !shard.is_enabled(request.account) {
+                    return Err(ErrorKind::NotEnabledForAccount.into());
+                }
+                shard.execute(request, parsed, now, out)
             });
             match queued {
                 Some(stream) => shard.queue_last(stream, Input::Resume(rest)),
                 None => rest(shard, now, out),
             }
         });
-        None
     }
 
-    /// Like [`Shard::with_body`], for a request whose body may be missing.
-    pub(crate) fn with_optional_body<T: DeserializeOwned + Default + Send + 'static>(
+    /// Whether a request gets no reply, not even an error.
+    fn ignores(&self, request: &Request<'_>) -> bool {
+        match request.call {
+            Call::AccountPurge { .. } => {
+                !self.accounts.get(request.account).is_some_and(|account| account.is_system)
+            }
+            Call::Stream { stream, call: StreamCall::MessageGet }
+            | Call::Consumer { stream, call: ConsumerCall::Pause | ConsumerCall::Unpin, .. } => {
+                self.is_offline(request.account, stream)
+            }
+            _ => false,
+        }
+    }
+
+    fn execute(
         &mut self,
         request: &Request<'_>,
-        shape: &'static Object,
-        handler: Handler<T>,
+        (command, warning): Parsed,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        if looks_like_json(request.body) {
-            return self.with_body(request, shape, handler, now, out);
+    ) -> Served {
+        if let Some(warning) = warning {
+            out.log(Level::Warn, &warning);
         }
-        let body = Body(Ok(Reading { value: Ok(T::default()), passed_over: None }));
-        handler(self, request, body, now, out)
+        match command? {
+            Command::AccountInfo => self.account_info_request(request, now, out),
+            Command::PurgeAccount(account) => self.purge_account(&account, request, now, out),
+            Command::StreamNames(page) => self.stream_names(request, page, now, out),
+            Command::StreamList(page) => self.stream_list(request, page, now, out),
+            Command::CreateStream(body) => {
+                let created = self.create_stream(request, &body.config, body.pedantic, now, out)?;
+                created.map_or(Ok(None), |id| self.creation_response(request, id, now))
+            }
+            Command::UpdateStream(body) => self.update_request(request, body, now, out),
+            Command::StreamInfo(body) => self.info_request(request, body, now, out),
+            Command::DeleteStream => self.delete_request(request, now, out),
+            Command::PurgeStream(body) => {
+                self.purge_request(request, body.unwrap_or_default(), now, out)
+            }
+            Command::GetMessage(get) => self.message_get(request, get, now, out),
+            Command::DeleteMessage(body) => self.message_delete(request, body, now, out),
+            Command::Snapshot(body) => self.snapshot_request(request, body, now, out),
+            Command::Restore(config) => self.restore_request(request, &config, now, out),
+            Command::ConsumerNames(page) => self.consumer_names(request, page),
+            Command::ConsumerList(page) => self.consumer_list(request, page, now, out),
+            Command::CreateConsumer(body) => self.consumer_create(request, body, now, out),
+            Command::ConsumerInfo => {
+                Ok(Some(request.response(self.consumer_info_request(request, now, out)?)))
+            }
+            Command::DeleteConsumer => {
+                let awaited = self.delete_consumer_request(request, now, out)?;
+                Ok(Some(
+                    request
+                        .response(crate::api::responses::Success { success: true })
+                        .once_durable(awaited),
+                ))
+            }
+            Command::PauseConsumer(body) => self.pause(request, body, now, out),
+            Command::UnpinConsumer(body) => {
+                Ok(Some(request.response(self.unpin_request(request, body, now, out)?)))
+            }
+            Command::StepDown(_) | Command::RemovePeer(_) | Command::CancelMove => {
+                Err(ErrorKind::ClusterRequired.into())
+            }
+        }
     }
 
     /// Runs `work` on a stream's store, and then `finish`: at once if that is [`Cost::Trivial`], and
@@ -323,18 +341,12 @@ impl Shard {
         id: StreamId,
         cost: Cost,
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
-        finish: impl FnOnce(
-            &mut Shard,
-            &Request<'_>,
-            ApiResult<T>,
-            Timestamp,
-            &mut dyn Host,
-        ) -> Option<ApiResponse>
+        finish: impl FnOnce(&mut Shard, &Request<'_>, ApiResult<T>, Timestamp, &mut dyn Host) -> Served
         + Send
         + 'static,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
+    ) -> Served {
         let Some(entry) = self.streams.get_mut(&id) else {
             return finish(self, request, Err(self.stream_gone(request)), now, out);
         };
@@ -351,7 +363,7 @@ impl Shard {
                 shard.serve_on_store(request, id, cost, work, finish, now, out)
             });
             self.queue_first(id, Input::Resume(again));
-            return None;
+            return Ok(None);
         }
         let done = move |shard: &mut Shard, result: Option<T>, now, out: &mut dyn Host| {
             let rest = pending.then(move |shard, request, now, out| {
@@ -364,7 +376,7 @@ impl Shard {
         };
         let job = self.store_job(id, cost.class(), Moment::AfterFirstRound, work, done);
         self.queue_store_job(id, job);
-        None
+        Ok(None)
     }
 
     /// The error for a request whose stream has gone while it waited, perhaps with its account.
@@ -373,36 +385,33 @@ impl Shard {
     }
 
     /// Sends, delays or holds the reply to a request, and counts it.
-    pub(crate) fn send_response(
+    pub(crate) fn reply(
         &mut self,
-        account: &str,
-        message: &Incoming,
-        requester: &dyn Requester,
-        api_response: ApiResponse,
+        request: &Request<'_>,
+        served: Served,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
-        let replies_in = self.settings.replies_in(account).to_owned();
-        let is_delayed = api_response.is_delayed
-            && self.replies.delay(&replies_in, &message.reply, &api_response.json, now);
+        let Some(response) = served.unwrap_or_else(|error| Some(request.refusal(error))) else {
+            return;
+        };
+        let Request { account, subject, message, requester, call, .. } = *request;
+        let ApiResponse { header, json, is_error, .. } = response;
+        let replies_in = self.settings.replies_in(account);
+        let is_delayed =
+            response.is_delayed && self.replies.delay(replies_in, &message.reply, &json, now);
         if !is_delayed && !message.reply.is_empty() {
-            match api_response.awaits.and_then(|awaited| Some((awaited, Call::parse(subject)?))) {
-                Some((awaited, call)) => {
-                    let (reply, json) = (message.reply.clone(), api_response.json.clone());
-                    let held = PendingReply::new(&call, &replies_in, reply, json);
-                    self.hold(awaited, held.with_header(api_response.header.clone()), out);
-                }
-                None => {
-                    let plain = Outgoing::plain(&message.reply, &api_response.json);
-                    let message = Outgoing { header: &api_response.header, ..plain };
-                    out.send(&replies_in, ClientId::API, message);
-                }
+            if let Some(awaited) = response.awaits {
+                let held =
+                    PendingReply::new(&call, replies_in, message.reply.clone(), json.clone());
+                self.hold(awaited, held.with_header(header), out);
+            } else {
+                let plain = Outgoing::plain(&message.reply, &json);
+                out.send(replies_in, ClientId::API, Outgoing { header: &header, ..plain });
             }
         }
-        if api_response.is_counted {
-            let (request, response, is_error) =
-                (&message.payload, &api_response.json, api_response.is_error);
+        if response.is_counted {
+            let (request, response) = (&message.payload, &json);
             self.record_response(
                 &CompletedRequest { account, subject, request, response, is_error, requester },
                 now,
@@ -460,53 +469,6 @@ impl Shard {
         }
     }
 
-    /// The reply; `None` if there is none, or if it is sent later.
-    fn respond(
-        &mut self,
-        request: &Request<'_>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let call = &request.call;
-        match call {
-            Call::AccountInfo => self.account_info_request(request, now, out),
-            Call::AccountPurge { account } => {
-                let is_system =
-                    self.accounts.get(request.account).is_some_and(|account| account.is_system);
-                if !is_system {
-                    return None;
-                }
-                self.purge_account(account, request, now, out)
-            }
-            Call::System => {
-                Some(respond(call, Err(ErrorKind::NotEnabledForAccount.into()), EmptyBody {}))
-            }
-            Call::StreamNames => self.with_optional_body(
-                request,
-                &shapes::STREAM_NAMES_REQUEST,
-                Shard::stream_names,
-                now,
-                out,
-            ),
-            Call::StreamList => self.with_optional_body(
-                request,
-                &shapes::STREAM_LIST_REQUEST,
-                Shard::stream_list,
-                now,
-                out,
-            ),
-            Call::Stream { call, .. } => self.stream_call(*call, request, now, out),
-            Call::ConsumerCreate { .. } | Call::ConsumerDurableCreate { .. } => self.with_body(
-                request,
-                &shapes::CREATE_CONSUMER_REQUEST,
-                Shard::consumer_create,
-                now,
-                out,
-            ),
-            Call::Consumer { call, .. } => self.consumer_call(*call, request, now, out),
-        }
-    }
-
     /// Whether an account is known and may use JetStream.
     pub fn is_enabled(&self, account: &str) -> bool {
         self.accounts
@@ -516,75 +478,9 @@ impl Shard {
 
     /// Checks the API level that a request requires, and that its account may use JetStream.
     pub(crate) fn admit(&self, request: &Request<'_>) -> Result<(), ApiError> {
-        check_level(request)?;
-        if self.is_enabled(request.account) {
-            return Ok(());
-        }
-        Err(ErrorKind::NotEnabledForAccount.into())
-    }
-
-    /// Decodes a request for a caller that answers it instead of this engine.
-    ///
-    /// # Errors
-    /// When the body cannot be decoded.
-    pub fn read_request<T: DeserializeOwned + Default>(
-        &self,
-        subject: &str,
-        body: &[u8],
-        shape: &'static Object,
-        out: &mut dyn Host,
-    ) -> Result<T, ApiError> {
-        check_request_size(body.len())?;
-        Reading::of(body, shape, self.settings.strict).report(subject, out)
-    }
-
-    /// Checks the API level that a request's header requires, and that its account may use JetStream.
-    ///
-    /// # Errors
-    /// When the level is too high, or the account has no JetStream.
-    pub fn admit_request(&self, account: &str, header: &[u8]) -> Result<(), ApiError> {
-        if level::exceeds_level(header) {
-            return Err(ErrorKind::RequiredApiLevel.into());
-        }
-        if self.is_enabled(account) { Ok(()) } else { Err(ErrorKind::NotEnabledForAccount.into()) }
+        Admission { is_enabled: self.is_enabled(request.account), is_clustered: false }
+            .check(request.header)
     }
 }
 
-/// The outcome of decoding.
-struct Reading<T> {
-    value: Result<T, String>,
-    /// The error of strict decoding, if the server ignores it.
-    passed_over: Option<String>,
-}
-
-impl<T> Reading<T> {
-    /// The value. `request` names it in the warning about an error that the server ignores.
-    fn report(self, request: impl std::fmt::Display, out: &mut dyn Host) -> ApiResult<T> {
-        if let Some(error) = self.passed_over {
-            out.log(
-                crate::shard::Level::Warn,
-                &format!("Invalid JetStream request '{request}': {error}"),
-            );
-        }
-        self.value.map_err(|text| ErrorKind::InvalidJson.with(text))
-    }
-}
-
-impl<T: DeserializeOwned> Reading<T> {
-    fn of(body: &[u8], shape: &'static Object, strict: bool) -> Reading<T> {
-        match decode(body, shape, true) {
-            Err(error) if !strict => {
-                Reading { value: decode(body, shape, false), passed_over: Some(error) }
-            }
-            value => Reading { value, passed_over: None },
-        }
-    }
-}
-
-/// Checks that this server supports the API level that a request requires.
-pub(crate) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
-    if level::exceeds_level(request.header) {
-        return Err(ErrorKind::RequiredApiLevel.into());
-    }
-    Ok(())
-}
+type Parsed = (ApiResult<Command>, Option<String>);

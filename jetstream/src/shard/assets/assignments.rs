@@ -9,7 +9,7 @@ use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{AlwaysInterested, Consumer, ConsumerInfo};
 use crate::headers;
-use crate::shard::api::dispatch::{ApiResponse, CompletedRequest, Requester, response_or_error};
+use crate::shard::api::dispatch::{CompletedRequest, Requester};
 use crate::shard::api::info::InfoOptions;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::recovery::files::open_consumer;
@@ -35,7 +35,7 @@ pub struct ReplyTo<'a> {
 impl ReplyTo<'_> {
     fn respond(self, call: &Call<'_>, json: Vec<u8>) -> PendingReply {
         let reply = Bytes::copy_from_slice(self.reply.as_bytes());
-        PendingReply::new(call, self.account, reply, ApiResponse::new(json).json)
+        PendingReply::new(call, self.account, reply, json)
     }
 }
 
@@ -420,7 +420,11 @@ impl Shard {
                 let is_update = announcement == Announcement::Updated;
                 let call = if is_update { StreamCall::Update } else { StreamCall::Create };
                 let call = Call::Stream { stream: "", call };
-                (call, response_or_error(&call, Ok(info)).json, SyncTarget::Stream(id))
+                (
+                    call,
+                    Response { kind: call.response_type(), error: None, body: info }.to_json(),
+                    SyncTarget::Stream(id),
+                )
             }
             AssetId::Consumer(id) => {
                 self.with_consumer(id, now, out, |entry, turn| {
@@ -441,7 +445,11 @@ impl Shard {
                 let call = Call::ConsumerCreate { stream: "" };
                 let awaited =
                     if is_new { SyncTarget::Creation(id) } else { SyncTarget::Consumer(id) };
-                (call, response_or_error(&call, Ok(info)).json, awaited)
+                (
+                    call,
+                    Response { kind: call.response_type(), error: None, body: info }.to_json(),
+                    awaited,
+                )
             }
         };
         let ((subject, requester), account) = (request, account.as_str());

@@ -5,11 +5,8 @@
 //! [`Shard::open_ahead`].
 
 use crate::api::error::ErrorKind;
-use crate::api::subjects::{Call, StreamCall};
 use crate::config::{StorageType, StreamConfig};
-use crate::shard::api::dispatch::{
-    ApiResponse, ApiResult, PendingRequest, Request, response_or_error,
-};
+use crate::shard::api::dispatch::{ApiResult, PendingRequest, Request, Served};
 use crate::shard::api::info::InfoOptions;
 use crate::shard::catalog::Existing;
 use crate::shard::catalog::validate::Planned;
@@ -109,8 +106,9 @@ impl Shard {
         let store = store.lock().unwrap_or_else(PoisonError::into_inner).get().take();
         let store = store.unwrap_or(Err(StoreError::Closed));
         let added = self.add_new_stream(&name.account, config, created, store, false, now, out);
-        let response = self.creation_response(added, now);
-        requester.respond(self, response, now, out);
+        let request = requester.request();
+        let served = added.and_then(|id| self.creation_response(&request, id, now));
+        self.reply(&request, served, now, out);
         self.dispatch_requests(name, now, out);
     }
 
@@ -126,16 +124,13 @@ impl Shard {
     /// The reply to a stream's creation, which is sent when that is durable.
     pub(crate) fn creation_response(
         &mut self,
-        created: ApiResult<StreamId>,
+        request: &Request<'_>,
+        id: StreamId,
         now: Timestamp,
-    ) -> ApiResponse {
-        let awaited = created.as_ref().ok().copied().map(SyncTarget::Stream);
+    ) -> Served {
         let shown = InfoOptions { versions: true, did_create: true, ..InfoOptions::default() };
-        let info = created.and_then(|id| {
-            self.stream_info(id, shown, now).ok_or_else(|| ErrorKind::StreamNotFound.into())
-        });
-        response_or_error(&Call::Stream { stream: "", call: StreamCall::Create }, info)
-            .once_durable(awaited)
+        let info = self.stream_info(id, shown, now).ok_or(ErrorKind::StreamNotFound)?;
+        Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream(id)))))
     }
 
     /// Creates a stream that control has recorded, with the creation time `created`. A failure removes the record.

@@ -312,14 +312,15 @@ impl Shard {
     pub(crate) fn plan_update(
         &self,
         account: &str,
+        name: &str,
         requested: &StreamConfig,
         pedantic: bool,
     ) -> Result<(StreamId, StreamConfig), ApiError> {
         let planner = self.catalog.planner(account);
-        let found = self.stream_id(account, &requested.name);
+        let found = self.stream_id(account, name).filter(|_| name == requested.name);
         let Some((id, old)) = found.and_then(|id| Some((id, self.stream(id)?.config()))) else {
             let assignments = self.catalog.assignments();
-            planner.validate_update(Scope::Server(&assignments), requested, pedantic)?;
+            planner.validate_update(Scope::Server(&assignments), name, requested, pedantic)?;
             self.check_online(account, &requested.name)?;
             return Err(ErrorKind::StreamNotFound.into());
         };

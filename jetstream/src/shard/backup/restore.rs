@@ -8,16 +8,14 @@
 //! starts the next.
 
 use super::unpack::{Complete, Placed, Plan, Unpacker, failed};
-use crate::api::decode::is_empty;
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::requests::RestoreRequest;
 use crate::api::responses::{EmptyBody, Response, RestoreStarted};
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::dispatch::{ApiResult, Body, Request};
+use crate::shard::api::dispatch::{ApiResult, Request, Served};
 use crate::shard::api::info::InfoOptions;
 use crate::shard::catalog::{Assignments, Scope, check_replicas};
 use crate::shard::recovery::files::Opened;
@@ -100,28 +98,13 @@ impl Shard {
     pub(crate) fn restore_request(
         &mut self,
         request: &Request<'_>,
-        body: Body<RestoreRequest>,
+        config: &StreamConfig,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<RestoreStarted> {
-        self.admit(request)?;
-        if is_empty(request.body) {
-            return Err(ErrorKind::BadRequest.into());
-        }
-        let (name, requested) = (request.stream(), body.get(request, out)?);
-        let mut config = requested.config;
-        if config.name.is_empty() {
-            name.clone_into(&mut config.name);
-        }
-        if config.name != name {
-            return Err(ErrorKind::StreamMismatch.into());
-        }
-        if name.contains(['/', '\\']) {
-            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
-        }
-        let account = request.account;
+    ) -> Served {
+        let (account, name) = (request.account, request.call.stream());
         let planner = self.catalog.planner(account);
-        let config = planner.restore(&self.catalog.assignments(), &config)?;
+        let config = planner.restore(&self.catalog.assignments(), config)?;
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
@@ -129,7 +112,9 @@ impl Shard {
             let reason = "the account has too many restores in progress";
             return Err(ErrorKind::StreamTooManyRequests.because(reason));
         }
-        Ok(self.start_restore(account, config, None, request.requester.info(), now, out).1)
+        let (_, started) =
+            self.start_restore(account, config, None, request.requester.info(), now, out);
+        Ok(Some(request.response(started)))
     }
 
     /// Starts receiving the archive of a validated stream. In a cluster, `created` is the time of the stream's

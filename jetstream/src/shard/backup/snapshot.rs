@@ -7,7 +7,6 @@
 //! each acknowledgement frees a slot. Reading is slow, because whole blocks are read and compressed, so a
 //! [`Job`](crate::shard::Job) reads a bounded part at a time while the engine serves other clients.
 
-use crate::api::decode::is_empty;
 use crate::api::error::ErrorKind;
 use crate::api::requests::SnapshotRequest;
 use crate::api::responses::SnapshotStarted;
@@ -20,9 +19,7 @@ use crate::consumer::store::state::ConsumerState;
 use crate::disk::DiskJob;
 use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::dispatch::{
-    ApiResponse, ApiResult, Body, PendingRequest, Request, response_or_error,
-};
+use crate::shard::api::dispatch::{ApiResult, PendingRequest, Request, Served};
 use crate::shard::assets::offline::STREAM_CLOSED;
 use crate::shard::catalog::AccountCounters;
 use crate::shard::recovery::paths;
@@ -46,7 +43,6 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use sublist::subject::is_valid_publish_subject;
 
 const DEFAULT_CHUNK_BYTES: i64 = 128 << 10;
 const MAX_CHUNK_BYTES: i64 = 1 << 20;
@@ -335,21 +331,13 @@ impl Shard {
     fn check_snapshot(
         &self,
         request: &Request<'_>,
-        body: Body<SnapshotRequest>,
-        out: &mut dyn Host,
+        body: ApiResult<SnapshotRequest>,
     ) -> ApiResult<(StreamId, SnapshotRequest, Allowance)> {
-        self.admit(request)?;
-        if is_empty(request.body) {
-            return Err(ErrorKind::BadRequest.into());
-        }
-        if self.is_offline(request.account, request.stream()) {
+        if self.is_offline(request.account, request.call.stream()) {
             return Err(ErrorKind::StreamSnapshot.with(STREAM_CLOSED));
         }
-        let stream = self.find_stream(request, request.stream())?;
-        let requested = body.get(request, out)?;
-        if !is_valid_publish_subject(requested.deliver_subject.as_bytes()) {
-            return Err(ErrorKind::SnapshotDeliverSubjectInvalid.into());
-        }
+        let stream = self.find_stream(request, request.call.stream())?;
+        let requested = body?;
         let account = self.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
         let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
         Ok((stream, requested, Allowance::take(&account.counters).ok_or_else(too_many)?))
@@ -360,15 +348,12 @@ impl Shard {
     pub(crate) fn snapshot_request(
         &mut self,
         request: &Request<'_>,
-        body: Body<SnapshotRequest>,
+        body: ApiResult<SnapshotRequest>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let (id, requested, allowance) = match self.check_snapshot(request, body, out) {
-            Ok(checked) => checked,
-            Err(error) => return Some(response_or_error::<()>(&request.call, Err(error))),
-        };
-        let entry = self.streams.get(&id)?;
+    ) -> Served {
+        let (id, requested, allowance) = self.check_snapshot(request, body)?;
+        let entry = self.streams.get(&id).ok_or(ErrorKind::StreamNotFound)?;
         let mut captured = Captured::new(self.is_tar(entry.stream.config()));
         if requested.no_consumers || entry.consumers.len() <= MAX_CAPTURED_PER_TURN {
             entry
@@ -397,7 +382,7 @@ impl Shard {
             shard.resume_first(id, rest, now, out);
         };
         self.in_steps(step, then, now, out);
-        None
+        Ok(None)
     }
 
     /// Takes the archive of a stream as it is now, with the consumers that were copied from it.
@@ -409,9 +394,9 @@ impl Shard {
         (allowance, mut consumers): (Allowance, Captured),
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
+    ) -> Served {
         let Some(entry) = self.streams.get(&id) else {
-            return Some(response_or_error::<()>(&request.call, Err(self.stream_gone(request))));
+            return Err(self.stream_gone(request));
         };
         if !requested.no_consumers {
             consumers.add_remote(&entry.remote_consumers);
@@ -448,7 +433,7 @@ impl Shard {
             move |shard, request, taken, now, out| {
                 let started = taken
                     .and_then(|taken| shard.add_snapshot(request, id, requested, taken, now, out));
-                Some(response_or_error(&request.call, started))
+                Ok(Some(request.response(started?)))
             },
             now,
             out,
@@ -465,7 +450,8 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<SnapshotStarted> {
-        let (Taken { allowance, config, dir, archive: taken }, name) = (taken, request.stream());
+        let (Taken { allowance, config, dir, archive: taken }, name) =
+            (taken, request.call.stream());
         let label = format!("'{} > {name}'", request.account);
         out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
         // The check may have found damaged messages, which the stream has to account for.

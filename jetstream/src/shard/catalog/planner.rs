@@ -191,14 +191,17 @@ impl Planner<'_> {
         Ok(config)
     }
 
-    /// Checks the configuration of an update that finds no stream; its errors come first.
+    /// Checks an update of the stream `name` that finds no stream or names another one. The errors of
+    /// its configuration come first.
     pub fn validate_update(
         &self,
         scope: Scope<'_>,
+        name: &str,
         requested: &StreamConfig,
         pedantic: bool,
     ) -> Result<(), ApiError> {
-        self.validate(scope, &with_level(requested), pedantic).map(drop)
+        self.validate(scope, &with_level(requested), pedantic)?;
+        if requested.name == name { Ok(()) } else { Err(ErrorKind::StreamMismatch.into()) }
     }
 
     /// Checks the configuration of an archive against the rules and limits. Returns it with its defaults.

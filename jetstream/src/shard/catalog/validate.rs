@@ -115,12 +115,13 @@ impl Shard {
         &self,
         catalogue: &dyn CatalogView,
         account: &str,
+        name: &str,
         requested: &StreamConfig,
         pedantic: bool,
     ) -> Result<StreamConfig, ApiError> {
         let (planner, scope) = (self.catalog.planner(account), Scope::Cluster(catalogue));
-        let Some(old) = catalogue.stream(account, &requested.name) else {
-            planner.validate_update(scope, requested, pedantic)?;
+        let Some(old) = catalogue.stream(account, name).filter(|_| name == requested.name) else {
+            planner.validate_update(scope, name, requested, pedantic)?;
             self.check_online(account, &requested.name)?;
             return Err(ErrorKind::StreamNotFound.into());
         };

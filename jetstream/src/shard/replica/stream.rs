@@ -449,22 +449,6 @@ impl Shard {
         self.spawn_on_store(id, Cost::Waits, read, |_, (), _, _| {});
     }
 
-    /// Whether clients may purge a stream, or delete one of its messages.
-    ///
-    /// # Errors
-    /// When the stream's configuration forbids it.
-    pub fn check_removal(
-        &self,
-        id: StreamId,
-        purge: Option<&PurgeRequest>,
-    ) -> Result<(), ApiError> {
-        let entry = self.streams.get(&id).ok_or(ErrorKind::StreamNotFound)?;
-        match purge {
-            Some(purge) => entry.stream.check_purge(purge),
-            None => entry.stream.check_delete(),
-        }
-    }
-
     /// Begins to apply a committed purge; another thread does it if the stream is large or in files.
     /// [`Shard::take_purged`] reports its end. Must be called only while [`Shard::can_apply`].
     ///
