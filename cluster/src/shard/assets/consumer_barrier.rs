@@ -15,7 +15,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{ClientId, Incoming, Outgoing, Shard};
+use jetstream::shard::{AssetId, ClientId, ConsumerId, GroupId, Incoming, Outgoing, Shard};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub(crate) struct Confirmations(BTreeMap<u64, Waiting>);
 struct Waiting {
     consumer: Asset,
     /// Its id in the engine.
-    local: u64,
+    local: AssetId,
     reply: Reply,
     until: Time,
 }
@@ -65,7 +65,7 @@ impl ClusterState {
     pub(crate) fn awaits_confirmation(
         &mut self,
         asset: &Asset,
-        local: u64,
+        local: AssetId,
         reply: &Reply,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -90,7 +90,7 @@ impl ClusterState {
     }
 
     /// Requests the confirmations for a new replicated consumer, whose start is not committed yet.
-    pub(super) fn confirm_before_start(&mut self, id: u64, cx: &mut ClusterContext<'_>) {
+    pub(super) fn confirm_before_start(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(group) = self.control.assets.groups.get_mut(&id) else { return };
         let (asset, local) = (group.asset.clone(), group.local);
         let mut replies = std::mem::take(&mut group.replies);
@@ -100,15 +100,20 @@ impl ClusterState {
 
     /// Whether a new consumer's leader must not propose its start yet. Followers take the commit for
     /// the sign that the client has its reply.
-    pub(crate) fn delays_start(&self, consumer: u64, engine: &Shard) -> bool {
+    pub(crate) fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
         !engine.knows_consumer(consumer)
             && (engine.is_counting(consumer)
-                || self.control.confirmations.0.values().any(|waiting| waiting.local == consumer))
+                || self
+                    .control
+                    .confirmations
+                    .0
+                    .values()
+                    .any(|waiting| waiting.local == AssetId::Consumer(consumer)))
     }
 
     fn end_confirmation(&mut self, waiting: Waiting, cx: &mut ClusterContext<'_>) {
         let Waiting { consumer, local, reply, .. } = waiting;
-        if cx.engine.knows_consumer(local) {
+        if local.consumer().is_some_and(|id| cx.engine.knows_consumer(id)) {
             self.announce(&consumer, local, &reply, cx);
         } else {
             self.assignment_hosted(
@@ -168,7 +173,7 @@ impl ClusterState {
             .filter(|stream| stream.config().retention == RetentionPolicy::Interest)?;
         let leader = self
             .groups
-            .raft(*self.groups_of.get(&local)?)?
+            .raft(*self.groups_of.get(&local.into())?)?
             .leader()
             .filter(|leader| *leader != self.own)?;
         let (account, stream, consumer) =

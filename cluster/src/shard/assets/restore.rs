@@ -17,11 +17,9 @@ use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::RestoreRequest;
 use jetstream::api::responses::{Response, RestoreStarted};
-use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Planned};
+use jetstream::shard::{Level, Planned, RestoreId};
 use std::sync::Arc;
 
 /// How often restored consumers that have no assignment yet are proposed again.
@@ -31,7 +29,7 @@ const PROPOSE_AGAIN: Time = Time::from_secs(1);
 pub(crate) struct Restore {
     assignment: StreamAssignment,
     /// The restore in the engine, until it has ended.
-    unpacking: Option<u64>,
+    unpacking: Option<RestoreId>,
     /// The archive's consumers that have no assignment yet.
     consumers: Vec<ConsumerAssignment>,
     due: Time,
@@ -42,19 +40,10 @@ impl ClusterState {
     pub(crate) fn assign_restore(
         &mut self,
         stream: &str,
+        mut config: jetstream::config::StreamConfig,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let RestoreRequest { mut config } = request.read_required(&shapes::RESTORE_REQUEST, cx)?;
-        if config.name.is_empty() {
-            stream.clone_into(&mut config.name);
-        }
-        if config.name != stream {
-            return Err(ErrorKind::StreamMismatch.into());
-        }
-        if stream.contains(['/', '\\']) {
-            return Err(ErrorKind::StreamNameContainsPathSeparators.into());
-        }
         let (catalogue, account) = (self.meta.planned(), &request.account);
         if self.meta.planned().stream(account, stream).is_some() {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
@@ -97,7 +86,7 @@ impl ClusterState {
         }
         let client = serde_json::from_slice(&new.client.encode_whole()).unwrap_or_default();
         let (config, created) = (new.running_config(), Some(new.created));
-        let (id, body): (u64, RestoreStarted) =
+        let (id, body): (RestoreId, RestoreStarted) =
             cx.engine.start_restore(new.account(), config, created, client, cx.now, cx.out);
         let kind = Call::Stream { stream: "", call: StreamCall::Restore }.response_type();
         let json = Response { kind, error: None, body }.to_json();

@@ -11,13 +11,12 @@ use crate::raft::Time;
 use crate::shard::api::router::Request;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
+use jetstream::api::command::Command;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{self, MessageDeleteRequest};
-use jetstream::api::responses::{Purged, Success};
-use jetstream::api::shapes;
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::consumer::ConsumerOp;
-use jetstream::shard::{Incoming, Level};
+use jetstream::shard::{AssetId, ConsumerId, GroupId, Incoming, Level, StreamId};
 use jetstream::store;
 use jetstream::store::error::StoreError;
 use jetstream::store::file::record::MAX_SEQUENCE;
@@ -47,24 +46,28 @@ impl ClusterState {
         }
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
-            if cx.engine.take_new_requests(asset) {
+            if asset.consumer().is_some_and(|it| cx.engine.take_new_requests(it)) {
                 self.record_new_requests(id, cx);
             }
-            let bytes = cx.engine.stream(asset).and_then(Stream::proposed_bytes).unwrap_or(0);
+            let bytes =
+                asset.stream().and_then(|it| cx.engine.stream(it)?.proposed_bytes()).unwrap_or(0);
             let is_busy = self.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
             if (is_busy && bytes < FULL_ENTRY_BYTES) || self.groups.is_congested(id) {
                 self.replication.held_back.insert(asset);
-            } else if !self.consumers.contains_key(&id) {
-                self.propose_for_stream(id, asset, None, cx);
-            } else if self.delays_start(asset, cx.engine) {
-                self.replication.held_back.insert(asset);
-            } else if may_linger && cx.engine.proposals_can_wait(asset) {
-                if self.replication.lingering.is_empty() {
-                    self.replication.linger_until = cx.time + LINGER;
+                continue;
+            }
+            match asset {
+                AssetId::Stream(stream) => self.propose_for_stream(id, stream, None, cx),
+                AssetId::Consumer(it) if self.delays_start(it, cx.engine) => {
+                    self.replication.held_back.insert(asset);
                 }
-                self.replication.lingering.insert(asset);
-            } else {
-                self.propose_for_consumer(id, asset, cx);
+                AssetId::Consumer(it) if may_linger && cx.engine.proposals_can_wait(it) => {
+                    if self.replication.lingering.is_empty() {
+                        self.replication.linger_until = cx.time + LINGER;
+                    }
+                    self.replication.lingering.insert(asset);
+                }
+                AssetId::Consumer(consumer) => self.propose_for_consumer(id, consumer, cx),
             }
         }
     }
@@ -72,11 +75,11 @@ impl ClusterState {
     /// Proposes all operations that a consumer has gathered.
     pub(crate) fn propose_for_consumer(
         &mut self,
-        id: u64,
-        asset: u64,
+        id: GroupId,
+        asset: ConsumerId,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.replication.lingering.remove(&asset);
+        self.replication.lingering.remove(&asset.into());
         let ops = cx.engine.take_consumer_proposals(asset);
         self.propose_all(id, consumer::encode_all(&ops), cx);
     }
@@ -84,8 +87,8 @@ impl ClusterState {
     /// Proposes all changes that a stream has gathered, and then `last`.
     pub(crate) fn propose_for_stream(
         &mut self,
-        id: u64,
-        stream: u64,
+        id: GroupId,
+        stream: StreamId,
         last: Option<StreamOp>,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -105,7 +108,7 @@ impl ClusterState {
         }
     }
 
-    fn propose_all(&mut self, id: u64, entries: Vec<Bytes>, cx: &mut ClusterContext<'_>) {
+    fn propose_all(&mut self, id: GroupId, entries: Vec<Bytes>, cx: &mut ClusterContext<'_>) {
         let of_stream = self.stream_replicas.get(&id).and_then(|replica| replica.leads);
         let term = of_stream.or_else(|| self.consumers.get(&id)?.leads);
         if let Some(term) = term.filter(|_| !entries.is_empty()) {
@@ -120,7 +123,7 @@ impl ClusterState {
     /// are in flight, so only it may propose those.
     pub(crate) fn refuses_forwarded(
         &self,
-        id: u64,
+        id: GroupId,
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
@@ -154,53 +157,45 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let Some(id) = cx.engine.hosted(&request.account, stream) else { return false };
-        let Some(group) = self.groups_of.get(&id).copied() else { return false };
+        let Some(group) = self.groups_of.get(&id.into()).copied() else { return false };
         let requested = || ClientRequest {
             client: request.client.clone(),
             stream: stream.to_owned(),
             subject: request.subject.to_owned(),
             reply: String::from_utf8_lossy(&request.message.reply).into_owned(),
         };
-        let op = match call {
-            Call::Stream { call: StreamCall::Purge, .. } => {
-                let purge = purge_of(id, requested(), request, cx).map(StreamOp::Purge);
-                purge.map_err(|error| {
-                    self.respond_with(call, request, Err(error), Purged::default(), cx)
-                })
+        if !matches!(call, Call::Stream { call: StreamCall::Purge | StreamCall::MessageDelete, .. })
+        {
+            return false;
+        }
+        let command = request.parse(call, cx);
+        let Some(stream) = cx.engine.replica(id) else { return false };
+        let op = match command {
+            Ok(Command::PurgeStream(body)) => purge_of(stream, requested(), body)
+                .map(StreamOp::Purge)
+                .inspect(|_| stream.purge_proposed()),
+            Ok(Command::DeleteMessage(body)) => {
+                delete_of(stream, requested(), &body).map(StreamOp::Delete)
             }
-            Call::Stream { call: StreamCall::MessageDelete, .. } => {
-                let delete = delete_of(id, requested(), request, cx).map(StreamOp::Delete);
-                delete.map_err(|error| {
-                    self.respond_with(call, request, Err(error), Success::default(), cx)
-                })
-            }
-            _ => return false,
+            Ok(_) => return false,
+            Err(error) => Err(error),
         };
-        if let Ok(op) = op {
-            if let (StreamOp::Purge(_), Some(stream)) = (&op, cx.engine.replica(id)) {
-                stream.purge_proposed();
-            }
-            self.propose_for_stream(group, id, Some(op), cx);
+        match op {
+            Ok(op) => self.propose_for_stream(group, id, Some(op), cx),
+            Err(error) => self.refuse(call, request, error, cx),
         }
         true
     }
 }
 
 fn purge_of(
-    id: u64,
+    stream: &Stream,
     requested: ClientRequest,
-    request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
+    body: Option<requests::PurgeRequest>,
 ) -> Result<Purge, ApiError> {
-    cx.engine.admit_request(&request.account, &request.message.header)?;
-    let body = &request.message.payload;
-    let last = cx.engine.stream(id).map_or(0, Stream::expected_last);
+    let last = stream.expected_last();
     let mut wanted = None;
-    if !body.trim_ascii().is_empty() {
-        let shape = &shapes::STREAM_PURGE_REQUEST;
-        let read: requests::PurgeRequest =
-            cx.engine.read_request(request.subject, body, shape, cx.out)?;
-        let requests::PurgeRequest { mut sequence, keep, filter } = read;
+    if let Some(requests::PurgeRequest { mut sequence, keep, filter }) = body {
         // A reference server that replays a filtered purge would also purge later messages. And all
         // replicas must continue at the same sequence, which must be one that they can store.
         if (!filter.is_empty() && filter != ">") || sequence > MAX_SEQUENCE {
@@ -210,27 +205,18 @@ fn purge_of(
     }
     let PurgeRequest { sequence, keep, .. } = wanted.clone().unwrap_or_default();
     let (filter, below) = (SubjectFilter::All, StreamSequence::new(sequence));
-    cx.engine.check_removal(id, Some(&store::PurgeRequest { filter, below, keep }))?;
+    stream.check_purge(&store::PurgeRequest { filter, below, keep })?;
     Ok(Purge { requested, last, request: wanted })
 }
 
 fn delete_of(
-    id: u64,
+    stream: &Stream,
     requested: ClientRequest,
-    request: &Request<'_>,
-    cx: &mut ClusterContext<'_>,
+    read: &MessageDeleteRequest,
 ) -> Result<Delete, ApiError> {
-    cx.engine.admit_request(&request.account, &request.message.header)?;
-    let body = &request.message.payload;
-    if body.trim_ascii().is_empty() {
-        return Err(ErrorKind::BadRequest.into());
-    }
-    let shape = &shapes::MSG_DELETE_REQUEST;
-    let read: MessageDeleteRequest =
-        cx.engine.read_request(request.subject, body, shape, cx.out)?;
-    cx.engine.check_removal(id, None)?;
+    stream.check_delete()?;
     // A reference server that replays the entry would delete the message that gets this sequence later.
-    if read.sequence > cx.engine.stream(id).map_or(0, Stream::expected_last) {
+    if read.sequence > stream.expected_last() {
         return Err(ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof));
     }
     Ok(Delete { requested, sequence: read.sequence, no_erase: read.no_erase })

@@ -6,6 +6,7 @@
 //! do not subscribe to the grants.
 
 use crate::raft::Time;
+use jetstream::shard::StreamId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -31,7 +32,7 @@ pub(crate) struct Grant {
 /// The credit that the streams of one shard owe. A stream is here only while it gets large messages.
 #[derive(Default)]
 pub(crate) struct OwedCredit {
-    streams: BTreeMap<u64, Owed>,
+    streams: BTreeMap<StreamId, Owed>,
     /// Some stream owes [`MIN_GRANT_BYTES`].
     is_due: bool,
 }
@@ -45,14 +46,18 @@ struct Owed {
 
 impl OwedCredit {
     /// Records a large message.
-    pub fn received(&mut self, stream: u64, bytes: usize, now: Time) {
+    pub fn received(&mut self, stream: StreamId, bytes: usize, now: Time) {
         let owed = self.streams.entry(stream).or_default();
         (owed.bytes, owed.received_at) = (owed.bytes.saturating_add(bytes as u64), now);
         self.is_due |= owed.bytes >= MIN_GRANT_BYTES;
     }
 
     /// The streams that grant credit now, with its bytes. `backlog` gives the bytes that wait for one.
-    pub fn take_grants(&mut self, now: Time, backlog: impl Fn(u64) -> u64) -> Vec<(u64, u64)> {
+    pub fn take_grants(
+        &mut self,
+        now: Time,
+        backlog: impl Fn(StreamId) -> u64,
+    ) -> Vec<(StreamId, u64)> {
         let mut grants = Vec::new();
         if !std::mem::take(&mut self.is_due) {
             return grants;
@@ -84,7 +89,7 @@ mod tests {
 
     #[test]
     fn received_bytes_are_granted_once_the_backlog_is_small() {
-        let (mut credit, stream, now) = (OwedCredit::default(), 1, Time::ZERO);
+        let (mut credit, stream, now) = (OwedCredit::default(), StreamId::default(), Time::ZERO);
         let (small, large) = (|_| MAX_BACKLOG_BYTES, |_| MAX_BACKLOG_BYTES + 1);
         credit.received(stream, 3 << 20, now);
         assert_eq!(credit.take_grants(now, small), []);

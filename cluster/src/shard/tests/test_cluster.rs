@@ -14,7 +14,7 @@ use bytes::Bytes;
 use jetstream::disk::{Disk, SimDisk};
 use jetstream::shard::{
     AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Requester,
-    Shard, Target,
+    Shard, Target, Watcher,
 };
 use jetstream::store::RandomSource;
 use jetstream::util::random::Random;
@@ -87,7 +87,7 @@ struct Router {
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
     /// Where consumers deliver, and whether they know of somebody there.
-    watched: BTreeMap<(usize, usize, u64), (String, String, bool)>,
+    watched: BTreeMap<(usize, usize, Watcher), (String, String, bool)>,
     log: Vec<String>,
     cx: usize,
     /// Servers that nobody reaches.
@@ -248,7 +248,7 @@ impl Host for Port<'_> {
         self.router.subscriptions.retain(|s| s.server != server || !s.to.is(shard, target));
     }
 
-    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: u64) -> bool {
+    fn watch(&mut self, account: &str, delivery: Option<Delivery<'_>>, id: Watcher) -> bool {
         self.router.watched.remove(&(self.server, self.shard, id));
         let Some(Delivery { subject, .. }) = delivery else { return false };
         let known = self.has_interest(account, subject.as_bytes());
@@ -325,6 +325,24 @@ impl TestCluster {
 
     /// The same with one server for each profile.
     pub fn of(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
+        let mut cluster = TestCluster::started(profiles, settings, seed);
+        cluster.notify();
+        cluster.wait_until("a meta leader", |cluster| cluster.meta_leader().is_some());
+        cluster.run_for(Duration::from_secs(2));
+        cluster
+    }
+
+    /// One server that is in no cluster.
+    pub fn standalone() -> TestCluster {
+        let profile = Profile {
+            shards: 1,
+            configure: |settings| settings.clustered = None,
+            ..Profile::default()
+        };
+        TestCluster::started(vec![profile], Settings::default(), 0)
+    }
+
+    fn started(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
         let servers = profiles.len();
         let now = Timestamp::from_seconds(1_700_000_000);
         let mut cluster = TestCluster {
@@ -344,9 +362,6 @@ impl TestCluster {
             told: now,
         };
         (0..servers).for_each(|server| cluster.start(server));
-        cluster.notify();
-        cluster.wait_until("a meta leader", |cluster| cluster.meta_leader().is_some());
-        cluster.run_for(Duration::from_secs(2));
         cluster
     }
 
@@ -395,6 +410,9 @@ impl TestCluster {
                     owns_cluster_traffic: profile.owns_cluster_traffic,
                 },
             );
+        }
+        if settings.clustered.is_none() {
+            return;
         }
         let settings = Settings {
             server_name: name(server),

@@ -5,11 +5,8 @@
 //! [`Shard::open_ahead`].
 
 use crate::api::error::ErrorKind;
-use crate::api::subjects::{Call, StreamCall};
 use crate::config::{StorageType, StreamConfig};
-use crate::shard::api::dispatch::{
-    ApiResponse, ApiResult, PendingRequest, Request, response_or_error,
-};
+use crate::shard::api::dispatch::{ApiResult, PendingRequest, Request, Served};
 use crate::shard::api::info::InfoOptions;
 use crate::shard::catalog::Existing;
 use crate::shard::catalog::validate::Planned;
@@ -17,7 +14,7 @@ use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::recovery::open::OwnedFiles;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::{Host, Level, Shard};
+use crate::shard::{Host, Level, Shard, StreamId, StreamKey};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::stream::Action;
@@ -60,9 +57,9 @@ impl Shard {
         pedantic: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<Option<u64>> {
+    ) -> ApiResult<Option<StreamId>> {
         let account = request.account;
-        let name = (account.to_owned(), requested.name.clone());
+        let name = StreamKey::new(account, &requested.name);
         if self.creations.contains_key(&name) {
             // A long request gets here after a task has decoded it.
             self.queue_by_name(account, request.message.clone(), request.requester);
@@ -100,12 +97,7 @@ impl Shard {
     }
 
     /// Adds a stream whose files a task was to create, and answers. Waits for the files if the task has not finished.
-    pub(crate) fn end_creation(
-        &mut self,
-        name: (String, String),
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub(crate) fn end_creation(&mut self, name: StreamKey, now: Timestamp, out: &mut dyn Host) {
         let Some(Creation { config, created, requester, store, .. }) = self.creations.remove(&name)
         else {
             return;
@@ -113,9 +105,10 @@ impl Shard {
 
         let store = store.lock().unwrap_or_else(PoisonError::into_inner).get().take();
         let store = store.unwrap_or(Err(StoreError::Closed));
-        let added = self.add_new_stream(&name.0, config, created, store, false, now, out);
-        let response = self.creation_response(added, now);
-        requester.respond(self, response, now, out);
+        let added = self.add_new_stream(&name.account, config, created, store, false, now, out);
+        let request = requester.request();
+        let served = added.and_then(|id| self.creation_response(&request, id, now));
+        self.reply(&request, served, now, out);
         self.dispatch_requests(name, now, out);
     }
 
@@ -124,23 +117,20 @@ impl Shard {
         &'a self,
         account: &'a str,
     ) -> impl Iterator<Item = &'a String> {
-        let later = self.creations.range((account.to_owned(), String::new())..);
-        later.map_while(move |((owner, name), _)| (owner == account).then_some(name))
+        let later = self.creations.range(StreamKey::new(account, "")..);
+        later.map_while(move |(key, _)| (key.account == account).then_some(&key.name))
     }
 
     /// The reply to a stream's creation, which is sent when that is durable.
     pub(crate) fn creation_response(
         &mut self,
-        created: ApiResult<u64>,
+        request: &Request<'_>,
+        id: StreamId,
         now: Timestamp,
-    ) -> ApiResponse {
-        let awaited = created.as_ref().ok().copied().map(SyncTarget::Stream);
+    ) -> Served {
         let shown = InfoOptions { versions: true, did_create: true, ..InfoOptions::default() };
-        let info = created.and_then(|id| {
-            self.stream_info(id, shown, now).ok_or_else(|| ErrorKind::StreamNotFound.into())
-        });
-        response_or_error(&Call::Stream { stream: "", call: StreamCall::Create }, info)
-            .once_durable(awaited)
+        let info = self.stream_info(id, shown, now).ok_or(ErrorKind::StreamNotFound)?;
+        Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream(id)))))
     }
 
     /// Creates a stream that control has recorded, with the creation time `created`. A failure removes the record.
@@ -152,7 +142,7 @@ impl Shard {
         is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<u64> {
+    ) -> ApiResult<StreamId> {
         let store = self.store_creator(account, &config, created, is_replica, now)();
         self.add_new_stream(account, config, created, store, is_replica, now, out)
     }
@@ -209,7 +199,7 @@ impl Shard {
         is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<u64> {
+    ) -> ApiResult<StreamId> {
         let store = store.map_err(|error| {
             let text =
                 format!("Error creating store for stream '{account} > {}': {error}", config.name);

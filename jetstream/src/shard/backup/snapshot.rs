@@ -7,7 +7,6 @@
 //! each acknowledgement frees a slot. Reading is slow, because whole blocks are read and compressed, so a
 //! [`Job`](crate::shard::Job) reads a bounded part at a time while the engine serves other clients.
 
-use crate::api::decode::is_empty;
 use crate::api::error::ErrorKind;
 use crate::api::requests::SnapshotRequest;
 use crate::api::responses::SnapshotStarted;
@@ -20,9 +19,7 @@ use crate::consumer::store::state::ConsumerState;
 use crate::disk::DiskJob;
 use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::dispatch::{
-    ApiResponse, ApiResult, Body, PendingRequest, Request, response_or_error,
-};
+use crate::shard::api::dispatch::{ApiResult, PendingRequest, Request, Served};
 use crate::shard::assets::offline::STREAM_CLOSED;
 use crate::shard::catalog::AccountCounters;
 use crate::shard::recovery::paths;
@@ -30,7 +27,7 @@ use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{Progress, Runnable};
 use crate::shard::scheduler::store_queue;
 use crate::shard::timers::Asset;
-use crate::shard::{ClientId, Delivery, Host, Level, Outgoing, Shard, Target};
+use crate::shard::{Delivery, Host, Level, Outgoing, Shard, SnapshotId, StreamId, Target, Watcher};
 use crate::store;
 use crate::store::Store;
 use crate::store::error::StoreResult;
@@ -46,7 +43,6 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use sublist::subject::is_valid_publish_subject;
 
 const DEFAULT_CHUNK_BYTES: i64 = 128 << 10;
 const MAX_CHUNK_BYTES: i64 = 1 << 20;
@@ -147,7 +143,7 @@ impl<'a> End<'a> {
 
 /// A snapshot being sent.
 pub(crate) struct Snapshot {
-    stream: u64,
+    stream: StreamId,
     /// Where removed messages are kept; `None` if they are not.
     dir: Option<PathBuf>,
     /// The stream's count of removed bytes when the snapshot began.
@@ -326,7 +322,7 @@ impl Shard {
     }
 
     /// Sets the consumers that the next backups of a stream take from other servers.
-    pub fn set_remote_consumers(&mut self, stream: u64, consumers: Vec<ConsumerBackup>) {
+    pub fn set_remote_consumers(&mut self, stream: StreamId, consumers: Vec<ConsumerBackup>) {
         if let Some(entry) = self.streams.get_mut(&stream) {
             entry.remote_consumers = consumers;
         }
@@ -335,21 +331,13 @@ impl Shard {
     fn check_snapshot(
         &self,
         request: &Request<'_>,
-        body: Body<SnapshotRequest>,
-        out: &mut dyn Host,
-    ) -> ApiResult<(u64, SnapshotRequest, Allowance)> {
-        self.admit(request)?;
-        if is_empty(request.body) {
-            return Err(ErrorKind::BadRequest.into());
-        }
-        if self.is_offline(request.account, request.stream()) {
+        body: ApiResult<SnapshotRequest>,
+    ) -> ApiResult<(StreamId, SnapshotRequest, Allowance)> {
+        if self.is_offline(request.account, request.call.stream()) {
             return Err(ErrorKind::StreamSnapshot.with(STREAM_CLOSED));
         }
-        let stream = self.find_stream(request, request.stream())?;
-        let requested = body.get(request, out)?;
-        if !is_valid_publish_subject(requested.deliver_subject.as_bytes()) {
-            return Err(ErrorKind::SnapshotDeliverSubjectInvalid.into());
-        }
+        let stream = self.find_stream(request, request.call.stream())?;
+        let requested = body?;
         let account = self.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
         let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
         Ok((stream, requested, Allowance::take(&account.counters).ok_or_else(too_many)?))
@@ -360,15 +348,12 @@ impl Shard {
     pub(crate) fn snapshot_request(
         &mut self,
         request: &Request<'_>,
-        body: Body<SnapshotRequest>,
+        body: ApiResult<SnapshotRequest>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
-        let (id, requested, allowance) = match self.check_snapshot(request, body, out) {
-            Ok(checked) => checked,
-            Err(error) => return Some(response_or_error::<()>(&request.call, Err(error))),
-        };
-        let entry = self.streams.get(&id)?;
+    ) -> Served {
+        let (id, requested, allowance) = self.check_snapshot(request, body)?;
+        let entry = self.streams.get(&id).ok_or(ErrorKind::StreamNotFound)?;
         let mut captured = Captured::new(self.is_tar(entry.stream.config()));
         if requested.no_consumers || entry.consumers.len() <= MAX_CAPTURED_PER_TURN {
             entry
@@ -377,7 +362,7 @@ impl Shard {
                 .for_each(|it| captured.add(it));
             return self.take_archive(request, id, requested, (allowance, captured), now, out);
         }
-        let mut left = entry.consumer_ids.values().copied().collect::<Vec<u64>>().into_iter();
+        let mut left = entry.consumer_ids.values().copied().collect::<Vec<_>>().into_iter();
         let mut captured = Some(captured);
         self.suspend(id, store_queue::Phase::Starting);
         let step = move |shard: &mut Shard, _, _: &mut dyn Host| {
@@ -397,21 +382,21 @@ impl Shard {
             shard.resume_first(id, rest, now, out);
         };
         self.in_steps(step, then, now, out);
-        None
+        Ok(None)
     }
 
     /// Takes the archive of a stream as it is now, with the consumers that were copied from it.
     fn take_archive(
         &mut self,
         request: &Request<'_>,
-        id: u64,
+        id: StreamId,
         requested: SnapshotRequest,
         (allowance, mut consumers): (Allowance, Captured),
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Option<ApiResponse> {
+    ) -> Served {
         let Some(entry) = self.streams.get(&id) else {
-            return Some(response_or_error::<()>(&request.call, Err(self.stream_gone(request))));
+            return Err(self.stream_gone(request));
         };
         if !requested.no_consumers {
             consumers.add_remote(&entry.remote_consumers);
@@ -448,7 +433,7 @@ impl Shard {
             move |shard, request, taken, now, out| {
                 let started = taken
                     .and_then(|taken| shard.add_snapshot(request, id, requested, taken, now, out));
-                Some(response_or_error(&request.call, started))
+                Ok(Some(request.response(started?)))
             },
             now,
             out,
@@ -459,13 +444,14 @@ impl Shard {
     fn add_snapshot(
         &mut self,
         request: &Request<'_>,
-        stream: u64,
+        stream: StreamId,
         requested: SnapshotRequest,
         taken: Taken,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<SnapshotStarted> {
-        let (Taken { allowance, config, dir, archive: taken }, name) = (taken, request.stream());
+        let (Taken { allowance, config, dir, archive: taken }, name) =
+            (taken, request.call.stream());
         let label = format!("'{} > {name}'", request.account);
         out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
         // The check may have found damaged messages, which the stream has to account for.
@@ -478,11 +464,11 @@ impl Shard {
             out.log(Level::Warn, &format!("Snapshot of stream {label} failed: {error}"));
             ErrorKind::StreamSnapshot.with(error)
         })?;
-        let id = self.next_id();
+        let id = self.next_id(SnapshotId::new);
         let (chunk_bytes, free_slots) = sizes(&requested);
         let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}", self.random.id());
         let acks = format!("{ack_prefix}.>");
-        out.subscribe(request.account, ClientId(stream), &acks, None, Target::SnapshotAck(id));
+        out.subscribe(request.account, stream.client(), &acks, None, Target::SnapshotAck(id));
         let removed_before =
             self.streams.get(&stream).map_or(0, |entry| entry.stream.removed_bytes());
         let snapshot = Snapshot {
@@ -526,7 +512,7 @@ impl Shard {
     }
 
     /// Runs one turn of a snapshot.
-    pub(crate) fn send_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn send_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.queued = false;
         match snapshot.phase {
@@ -536,7 +522,7 @@ impl Shard {
         }
     }
 
-    fn announce_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn announce_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         let state = std::mem::take(&mut snapshot.state);
         let (account, name) = (snapshot.account.clone(), snapshot.name.clone());
@@ -546,7 +532,7 @@ impl Shard {
         let to = Delivery { subject: &subject, queue: None };
         // Wait for a subscription to exactly this subject: clients with a wildcard subscription for all their replies
         // add a literal one after the response to their request arrives.
-        if out.watch(&account, Some(to), id) {
+        if out.watch(&account, Some(to), Watcher::Snapshot(id)) {
             self.start_sending(id, now);
         } else if let Some(snapshot) = self.snapshots.get_mut(&id) {
             snapshot.phase = Phase::Interest;
@@ -555,7 +541,7 @@ impl Shard {
         }
     }
 
-    fn start_sending(&mut self, id: u64, now: Timestamp) {
+    fn start_sending(&mut self, id: SnapshotId, now: Timestamp) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.phase = Phase::Sending;
         snapshot.deadline = Some(now.saturating_add(ACK_WAIT));
@@ -563,7 +549,7 @@ impl Shard {
         self.queue_snapshot(id);
     }
 
-    fn queue_snapshot(&mut self, id: u64) {
+    fn queue_snapshot(&mut self, id: SnapshotId) {
         if let Some(snapshot) = self.snapshots.get_mut(&id)
             && snapshot.phase == Phase::Sending
             && snapshot.free_slots > 0
@@ -576,7 +562,7 @@ impl Shard {
     }
 
     /// Queues a job that reads chunks for the free slots.
-    fn read_chunks(&mut self, id: u64) {
+    fn read_chunks(&mut self, id: SnapshotId) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.reading = true;
         let at_once = (TURN_BYTES / snapshot.chunk_bytes).max(1);
@@ -591,7 +577,7 @@ impl Shard {
     }
 
     /// Sends the chunks that were read.
-    fn send_chunks(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    fn send_chunks(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         snapshot.reading = false;
         let (chunks, error) = {
@@ -599,7 +585,7 @@ impl Shard {
             (std::mem::take(&mut parts.chunks), parts.error.take())
         };
         let to = snapshot.deliver_subject.as_bytes();
-        let from = ClientId(snapshot.stream);
+        let from = snapshot.stream.client();
         let mut is_last = false;
         for chunk in &chunks {
             let message = Outgoing::plain(to, chunk);
@@ -627,7 +613,7 @@ impl Shard {
     }
 
     /// Frees a slot after a chunk was acknowledged.
-    pub(crate) fn snapshot_acked(&mut self, id: u64) {
+    pub(crate) fn snapshot_acked(&mut self, id: SnapshotId) {
         if let Some(snapshot) = self.snapshots.get_mut(&id) {
             snapshot.free_slots = snapshot.free_slots.saturating_add(1);
             self.queue_snapshot(id);
@@ -637,7 +623,7 @@ impl Shard {
     /// Handles a change of interest in the deliver subject.
     pub(crate) fn snapshot_interest(
         &mut self,
-        id: u64,
+        id: SnapshotId,
         active: bool,
         now: Timestamp,
         out: &mut dyn Host,
@@ -656,7 +642,7 @@ impl Shard {
     }
 
     /// Handles a snapshot's deadline.
-    pub(crate) fn tick_snapshot(&mut self, id: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn tick_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
         if snapshot.deadline.is_none_or(|deadline| deadline > now) {
             return self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
@@ -676,7 +662,12 @@ impl Shard {
     }
 
     /// Aborts the snapshots of a removed stream.
-    pub(crate) fn abort_snapshots_of(&mut self, stream: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn abort_snapshots_of(
+        &mut self,
+        stream: StreamId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         let of_stream = self.snapshots.iter().filter(|(_, snapshot)| snapshot.stream == stream);
         for id in of_stream.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.end_snapshot(id, End::Failed("stream closed"), now, out);
@@ -685,7 +676,12 @@ impl Shard {
 
     /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow client must not fill
     /// the disk. Over the limit, ends the snapshot on this shard that keeps the most.
-    pub(crate) fn bound_kept_messages(&mut self, stream: u64, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn bound_kept_messages(
+        &mut self,
+        stream: StreamId,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
         let Some(entry) = self.streams.get(&stream) else { return };
         let Some(state) = self.accounts.get(&entry.account) else { return };
         let config = entry.stream.config();
@@ -722,17 +718,17 @@ impl Shard {
     }
 
     /// Ends a snapshot with an empty message that carries the status.
-    fn end_snapshot(&mut self, id: u64, end: End<'_>, now: Timestamp, out: &mut dyn Host) {
+    fn end_snapshot(&mut self, id: SnapshotId, end: End<'_>, now: Timestamp, out: &mut dyn Host) {
         let Some(snapshot) = self.snapshots.remove(&id) else { return };
         self.schedule.forget(Asset::Snapshot(id));
         out.unsubscribe_all(Target::SnapshotAck(id));
-        out.watch(&snapshot.account, None, id);
+        out.watch(&snapshot.account, None, Watcher::Snapshot(id));
         // A receiver that got no whole chunk expects no status.
         let is_small = matches!(end, End::Complete) && snapshot.chunks == 0;
         let header = if is_small { String::new() } else { end.header() };
         let to = snapshot.deliver_subject.as_bytes();
         let message = Outgoing { header: header.as_bytes(), ..Outgoing::plain(to, b"") };
-        out.send(&snapshot.account, ClientId(snapshot.stream), message);
+        out.send(&snapshot.account, snapshot.stream.client(), message);
         let Snapshot { account, name, dir, bytes, started, client, .. } = snapshot;
         if let Some(dir) = dir {
             self.stop_keeping(&account, dir);
