@@ -154,10 +154,13 @@ impl ClusterState {
         }
         let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
         if let Some(Change::Stream(first, _)) = changes.first_mut() {
+            let first = Arc::make_mut(first);
             // The other peers wait for this one, so it campaigns at once.
-            Arc::make_mut(first).group.preferred = Some(self.own);
+            first.group.preferred = Some(self.own);
+            first.restore_state = None;
         }
-        self.queue_changes(changes, Origin::Recovery);
+        // The group is new. After a recovery, its empty log would count as lost.
+        self.queue_changes(changes, Origin::Log);
         let mut consumers = Vec::new();
         for (consumer, created, config) in cx.engine.running_consumers(id) {
             let mut group = match self.plan(|planner, _| planner.consumer_group(stream, &config)) {

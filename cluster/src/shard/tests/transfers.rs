@@ -138,6 +138,19 @@ fn a_restored_stream_resumes_its_sources_exactly() {
     assert_eq!(cluster.content("S"), ["0", "B"]);
 }
 
+/// A member with a damaged log waits for an answer from all peers, which Go servers do not give.
+#[test]
+fn a_restored_stream_needs_only_a_majority_for_its_first_leader() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..1);
+    let (backup, chunks) = back_up(&mut cluster);
+    cluster.api(0, "STREAM.DELETE.S", "");
+    cluster.take_down(2);
+    restore(&mut cluster, &backup["config"], &chunks);
+    cluster.seconds(2);
+    assert_eq!(cluster.send("s.a", "", "1")["seq"], 2);
+}
+
 #[test]
 fn a_copy_resumes_within_five_seconds_of_its_origin_being_reachable() {
     for (config, outage) in stream_replicas().into_iter().zip([1, 65]) {
