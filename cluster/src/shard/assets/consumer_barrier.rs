@@ -101,19 +101,16 @@ impl ClusterState {
     /// Whether a new consumer's leader must not propose its start yet. Followers take the commit for
     /// the sign that the client has its reply.
     pub(crate) fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
-        !engine.knows_consumer(consumer)
-            && (engine.is_counting(consumer)
-                || self
-                    .control
-                    .confirmations
-                    .0
-                    .values()
-                    .any(|waiting| waiting.local == AssetId::Consumer(consumer)))
+        let mut waiting = self.control.confirmations.0.values();
+        engine.consumer(consumer).is_some_and(|entry| {
+            !entry.has_start()
+                && (entry.is_counting() || waiting.any(|it| it.local == consumer.into()))
+        })
     }
 
     fn end_confirmation(&mut self, waiting: Waiting, cx: &mut ClusterContext<'_>) {
         let Waiting { consumer, local, reply, .. } = waiting;
-        if local.consumer().is_some_and(|id| cx.engine.knows_consumer(id)) {
+        if local.consumer().and_then(|id| cx.engine.consumer(id)).is_some_and(|it| it.has_start()) {
             self.announce(&consumer, local, &reply, cx);
         } else {
             self.assignment_hosted(

@@ -319,12 +319,16 @@ impl ClusterState {
         }
         let (file, log) = (ScaleDownMarker::of(asset, cx.engine), group.group.clone());
         let has_task = match group.local {
-            AssetId::Consumer(consumer) => {
-                cx.engine.save_consumer(consumer, id, move || file.write(&log), cx.now)
-            }
-            AssetId::Stream(stream) => {
-                cx.engine.write_for_stream(stream, id, move || file.write(&log).is_ok())
-            }
+            AssetId::Consumer(consumer) => cx
+                .with_stream(consumer, |it, cx| {
+                    it.save_consumer(consumer, id, move || file.write(&log), cx)
+                })
+                .unwrap_or(false),
+            AssetId::Stream(stream) => cx
+                .with_stream(stream, |it, cx| {
+                    it.write_for_stream(id, move || file.write(&log).is_ok(), cx)
+                })
+                .unwrap_or(false),
         };
         if has_task {
             migration.preparation = Preparation::Running;
@@ -475,7 +479,9 @@ impl ClusterState {
         let replica = self.stream_replicas.get(&id)?;
         let is_complete = replica.failure.is_none()
             && replica.progress.current_at.is_some()
-            && cx.engine.sync_through(replica.stream, replica.progress.fetched, cx.out)
+            && cx.with_stream(replica.stream, |it, cx| {
+                it.sync_through(replica.progress.fetched, cx)
+            })?
             && self.groups.raft(id)?.progress().1 >= applied;
         cx.engine.stream(replica.stream).filter(|_| is_complete).map(Stream::state)
     }

@@ -42,8 +42,9 @@ impl ClusterState {
             return;
         }
         for id in std::mem::take(&mut self.replication.new_requests) {
-            if let Some(replica) = self.consumers.get(&id).filter(|replica| replica.delivers) {
-                self.send_open_requests(id, &cx.engine.open_requests(replica.consumer), cx);
+            let replica = self.consumers.get(&id).filter(|replica| replica.delivers);
+            if let Some(entry) = replica.and_then(|replica| cx.engine.consumer(replica.consumer)) {
+                self.send_open_requests(id, &entry.open_requests(), cx);
             }
         }
     }
