@@ -1,7 +1,7 @@
 //! Advisories that are about no single stream or consumer.
 
 use super::api::request::CompletedRequest;
-use super::{ClientId, Host, Outgoing, ShardContext};
+use super::{ClientId, Outgoing, ShardContext};
 use crate::gojson;
 use crate::types::StreamState;
 use crate::util::time::Timestamp;

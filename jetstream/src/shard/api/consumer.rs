@@ -19,7 +19,7 @@ use crate::shard::recovery::paths;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::scheduler::store_queue::size;
-use crate::shard::{Commit, ConsumerId, Host, Incoming, Level, ShardContext, StreamEntry};
+use crate::shard::{Commit, ConsumerId, Incoming, Level, ShardContext, StreamEntry};
 use crate::store::Store;
 use crate::util::time::DateTime;
 use std::collections::BTreeMap;

@@ -19,7 +19,6 @@ use crate::shard::scheduler::store_queue::Input;
 use crate::shard::{
     ConsumerId, Host, Incoming, Level, Requester, Shard, ShardContext, StreamEntry, Target,
 };
-use crate::store::Store;
 use crate::util::time::Timestamp;
 
 /// Request bodies longer than this are decoded by a job.

@@ -6,7 +6,7 @@ use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{Host, Level, ShardContext, StreamEntry};
+use crate::shard::{Level, ShardContext, StreamEntry};
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::store::{Access, Store};

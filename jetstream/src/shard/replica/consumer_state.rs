@@ -11,7 +11,7 @@ use crate::shard::assets::consumers::unsubscribe;
 use crate::shard::recovery::files::open_consumer;
 use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{
-    AssetId, ConsumerId, GroupId, Handover, Host, Job, ShardContext, ShardEvent, StreamEntry,
+    AssetId, ConsumerId, GroupId, Handover, Job, ShardContext, ShardEvent, StreamEntry,
 };
 use crate::store::error::{StoreError, StoreResult};
 use std::collections::VecDeque;
