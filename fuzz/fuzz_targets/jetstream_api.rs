@@ -113,7 +113,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
         asks_elsewhere: false,
         owns_cluster_traffic: false,
     };
-    engine.add_account(facts, now, world).expect("nothing is promised");
+    engine.set_account(facts, now, world).expect("nothing is promised");
     engine
 }
 

@@ -97,8 +97,8 @@ impl Shared {
             disk: engine.disk().clone(),
             dir: settings.logs_dir(engine),
             keys: engine.settings().keys.clone(),
-            secrets: engine.secrets().clone(),
-            spread: engine.parallel_for(),
+            secrets: engine.files().secrets().clone(),
+            spread: engine.files().parallel_for().clone(),
         };
         let (journal, warnings) = Journal::open(options, now)?;
         for warning in warnings {

@@ -59,9 +59,10 @@ use exchange::Shards;
 use groups::Groups;
 use groups::job::Kind;
 use jetstream::shard::{
-    AssetId, ClientId, Closing, ConsumerId, GroupId, Host, Incoming, Requester, Shard, ShardId,
-    Target,
+    AssetId, ClientId, Closing, ConsumerId, GroupId, Host, Incoming, Requester, Shard,
+    ShardContext, ShardId, StreamEntry, Target,
 };
+use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::util::clock::ClockStep;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
@@ -122,6 +123,31 @@ struct ClusterContext<'a> {
     /// Monotonic time.
     time: Time,
     out: &'a mut dyn Host,
+}
+
+impl ClusterContext<'_> {
+    /// As [`Shard::with_stream`].
+    fn with_stream<R>(
+        &mut self,
+        id: impl Into<AssetId>,
+        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
+    ) -> Option<R> {
+        self.engine.with_stream(id, self.now, self.out, f)
+    }
+
+    /// The same for a call that can fail. A stream that is gone counts as closed.
+    fn try_with_stream<T>(
+        &mut self,
+        id: impl Into<AssetId>,
+        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> StoreResult<T>,
+    ) -> StoreResult<T> {
+        self.with_stream(id, f).ok_or(StoreError::Closed)?
+    }
+
+    /// As [`Shard::context`].
+    fn services(&mut self) -> ShardContext<'_> {
+        self.engine.context(self.now, self.out)
+    }
 }
 
 /// Operations that are applied in one turn.
@@ -424,8 +450,8 @@ impl ServerShard {
             // Snapshots spare the next start from replaying entries that the streams' files already hold.
             cluster.compact_all(&mut cx);
             cx.engine.commit(now, cx.out);
-            cluster.end_snapshots(&mut cx);
-            cluster.groups.stop(now, &cx.engine.parallel_for());
+            cluster.end_tasks(&mut cx);
+            cluster.groups.stop(now, cx.engine.files().parallel_for());
         }
         self.engine.stop(now, out);
     }
@@ -505,7 +531,7 @@ impl ClusterState {
 
     /// Does the work that is deferred until all input of the turn has been received.
     fn end_turn(&mut self, cx: &mut ClusterContext<'_>) {
-        self.end_snapshots(cx);
+        self.end_tasks(cx);
         self.resume(cx);
         self.resume_stalled(cx);
         self.run_control(cx);

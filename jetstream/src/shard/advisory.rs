@@ -1,7 +1,7 @@
 //! Advisories that are about no single stream or consumer.
 
-use super::api::dispatch::CompletedRequest;
-use super::{ClientId, Host, Outgoing, Shard};
+use super::api::request::CompletedRequest;
+use super::{ClientId, Outgoing, ShardContext};
 use crate::gojson;
 use crate::types::StreamState;
 use crate::util::time::Timestamp;
@@ -92,7 +92,7 @@ pub(super) enum TransferEvent<'a> {
     RestoreComplete(Timestamp, u64),
 }
 
-impl Shard {
+impl ShardContext<'_> {
     /// Publishes a snapshot or restore advisory, if it has interest.
     pub(super) fn advise_transfer(
         &mut self,
@@ -100,8 +100,6 @@ impl Shard {
         stream: &str,
         event: TransferEvent<'_>,
         client: &serde_json::Value,
-        now: Timestamp,
-        out: &mut dyn Host,
     ) {
         let (token, r#type) = match event {
             TransferEvent::SnapshotCreate(_) => {
@@ -118,7 +116,7 @@ impl Shard {
             }
         };
         let subject = format!("$JS.EVENT.ADVISORY.STREAM.{token}.{stream}");
-        if !out.has_interest(account, subject.as_bytes()) {
+        if !self.out.has_interest(account, subject.as_bytes()) {
             return;
         }
         let mut error = None;
@@ -134,36 +132,31 @@ impl Shard {
         let advisory = Transfer {
             r#type,
             id: self.random.id(),
-            timestamp: now,
+            timestamp: self.now,
             stream,
             state,
             start,
-            end: start.map(|_| now),
+            end: start.map(|_| self.now),
             bytes,
             client,
             domain: self.settings.domain.as_deref(),
             error,
         };
         let json = gojson::to_vec(&advisory).unwrap_or_default();
-        out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), &json));
+        self.out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), &json));
     }
 
     /// Publishes the audit advisory for a request and its response, if it has interest.
-    pub(super) fn audit(
-        &mut self,
-        replied: &CompletedRequest<'_>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub(super) fn audit(&mut self, replied: &CompletedRequest<'_>) {
         let CompletedRequest { account, subject, request, response, requester, .. } = *replied;
-        if !out.has_interest(account, AUDIT_SUBJECT.as_bytes()) {
+        if !self.out.has_interest(account, AUDIT_SUBJECT.as_bytes()) {
             return;
         }
         let id = self.random.id();
         let audit = Audit {
             r#type: "io.nats.jetstream.advisory.v1.api_audit",
             id,
-            timestamp: now,
+            timestamp: self.now,
             server: &self.settings.server_name,
             client: requester.info(),
             subject: subject.to_owned(),
@@ -172,37 +165,32 @@ impl Shard {
             domain: self.settings.domain.as_deref(),
         };
         let json = gojson::to_vec(&audit).unwrap_or_default();
-        out.send(account, ClientId::API, Outgoing::plain(AUDIT_SUBJECT.as_bytes(), &json));
+        self.out.send(account, ClientId::API, Outgoing::plain(AUDIT_SUBJECT.as_bytes(), &json));
     }
 
     /// Logs dropped requests, and reports them in the system account.
-    pub(super) fn advise_dropped(
-        &mut self,
-        dropped: DroppedRequests,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub(super) fn advise_dropped(&mut self, dropped: DroppedRequests) {
         let DroppedRequests { queue, count } = dropped;
         let text = format!("{queue} limit reached, dropping {count} requests");
-        out.log(super::Level::Warn, &text);
+        self.out.log(super::Level::Warn, &text);
         let advisory = LimitReached {
             r#type: "io.nats.jetstream.advisory.v1.api_limit_reached",
             id: self.random.id(),
-            timestamp: now,
+            timestamp: self.now,
             server: &self.settings.server_name,
             domain: self.settings.domain.as_deref(),
             dropped: count,
         };
         let json = gojson::to_vec(&advisory).unwrap_or_default();
-        out.send_system("$JS.EVENT.ADVISORY.API.LIMIT_REACHED", &json);
+        self.out.send_system("$JS.EVENT.ADVISORY.API.LIMIT_REACHED", &json);
     }
 
     /// Tells the system account that the disk is full.
-    pub(super) fn advise_out_of_space(&mut self, stream: &str, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn advise_out_of_space(&mut self, stream: &str) {
         let advisory = OutOfSpace {
             r#type: "io.nats.jetstream.advisory.v1.server_out_of_space",
             id: self.random.id(),
-            timestamp: now,
+            timestamp: self.now,
             server: &self.settings.server_name,
             server_id: &self.settings.server_id,
             stream,
@@ -210,6 +198,6 @@ impl Shard {
             domain: self.settings.domain.as_deref(),
         };
         let json = gojson::to_vec(&advisory).unwrap_or_default();
-        out.send_system("$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE", &json);
+        self.out.send_system("$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE", &json);
     }
 }

@@ -1,24 +1,22 @@
 //! Carrying out the effects of streams and consumers.
 
 use super::assets::retention::Release;
-use super::scheduler::job::{Job, JobClass};
+use super::scheduler::job::JobClass;
 use super::scheduler::run_queue::Runnable;
 use super::timers::Asset;
 use super::{
-    ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, Shard, StreamId, Target,
+    ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
+    StreamEntry, Target,
 };
+use crate::config::RetentionPolicy;
+use crate::consumer::index::filters as filters_of;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
 use crate::stream::{Outbound, StreamEffect};
 use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
 use crate::util::work_counter;
-
-/// The most due streams and consumers that one call handles. Thousands of streams may be due at once, and writing a
-/// stream's index waits for the disk.
-const MAX_DUE: usize = 16;
 
 /// The budget for notifying a stream's consumers in one turn. A new message costs one unit per consumer, and a removed
 /// message several.
@@ -27,8 +25,36 @@ const COST_OF_REMOVAL: usize = 4;
 /// The maximum number of messages that a stream sends in one turn. One sync can release four times as many acknowledgements.
 const MAX_SENT_PER_TURN: usize = 16_384;
 
+/// What a stream's consumers have not been notified of, because that takes several turns.
+///
+/// Invariant: the stream's next effect is taken only when all consumers have had these.
+#[derive(Default)]
+pub(super) struct Notifications {
+    is_cut_short: bool,
+    event: Option<Box<ConsumerEvent>>,
+    /// Consumers that do not know of a new retention policy yet.
+    unaware: Vec<ConsumerId>,
+}
+
+impl Notifications {
+    /// Whether the last turn has left notifications or effects.
+    pub fn is_cut_short(&self) -> bool {
+        self.is_cut_short
+    }
+
+    /// Whether consumers are still checking a removal of many messages.
+    pub fn has_event(&self) -> bool {
+        self.event.is_some()
+    }
+
+    #[cfg(test)]
+    pub fn has_unaware(&self) -> bool {
+        !self.unaware.is_empty()
+    }
+}
+
 /// A notification for every consumer of a stream.
-pub(super) struct ConsumerEvent {
+struct ConsumerEvent {
     what: EventKind,
     /// The consumers not yet notified.
     consumers: Vec<ConsumerId>,
@@ -79,34 +105,32 @@ fn send(out: &mut dyn Host, account: &str, from: ClientId, message: &Outbound) {
     );
 }
 
-impl Shard {
+impl StreamEntry {
     /// Carries out a stream's pending effects.
-    pub(super) fn pump_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
+    pub(super) fn pump_stream(&mut self, cx: &mut ShardContext<'_>) {
         let (mut cost, mut sent) = (0, 0);
-        while !entry.unaware.is_empty() && cost < MAX_NOTIFIED_PER_TURN {
-            cost += entry.notify_retention().unwrap_or(0) * COST_OF_REMOVAL;
+        while !self.notifications.unaware.is_empty() && cost < MAX_NOTIFIED_PER_TURN {
+            cost += self.notify_retention().unwrap_or(0) * COST_OF_REMOVAL;
         }
-        let (consumers, ready, parked) = (&mut entry.consumers, &mut self.ready, &mut entry.parked);
-        let visible = entry.stream.committed_sequence();
+        let visible = self.stream.committed_sequence();
         let mut follow = FollowUp::default();
         // Consumers that may have effects of their own now.
         let mut touched: Vec<ConsumerId> = Vec::new();
-        entry.is_cut_short = false;
+        self.notifications.is_cut_short = false;
         loop {
             if cost >= MAX_NOTIFIED_PER_TURN || sent >= MAX_SENT_PER_TURN {
-                entry.is_cut_short = true;
+                self.notifications.is_cut_short = true;
                 break;
             }
-            if let Some(event) = &mut entry.event {
+            if let Some(event) = &mut self.notifications.event {
                 let Some(consumer) = event.consumers.pop() else {
-                    entry.event = None;
+                    self.notifications.event = None;
                     continue;
                 };
-                let Some(c) = consumers.get_mut(&consumer) else { continue };
-                let interest = Listeners { out, account: &entry.account };
-                let store = entry.stream.store();
-                let mut turn = Turn { store, interest: &interest, visible, now };
+                let Some(c) = self.consumers.get_mut(consumer) else { continue };
+                let interest = Listeners { out: cx.out, account: &self.account };
+                let store = self.stream.store();
+                let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
                 cost += COST_OF_REMOVAL + c.consumer.deliveries_under_way();
                 let is_done = match &event.what {
                     EventKind::Removed => c.consumer.removed_many(&mut turn),
@@ -120,174 +144,125 @@ impl Shard {
                 touched.push(consumer);
                 continue;
             }
-            let Some(effect) = entry.stream.poll_effect() else { break };
-            let account = &entry.account;
+            let Some(effect) = self.stream.poll_effect() else { break };
+            let account = &self.account;
             match effect {
                 StreamEffect::Send(message) => {
                     sent += 1;
-                    send(out, account, id.client(), &message);
+                    send(cx.out, account, self.id.client(), &message);
                 }
                 StreamEffect::Stored { sequence, subject } => {
-                    entry.filters.matching(&subject, |consumer| {
+                    self.consumers.matching(&subject, |c| {
                         cost += 1;
-                        if let Some(c) = consumers.get_mut(&consumer) {
-                            c.consumer.stored(sequence, &subject);
-                            if c.consumer.is_ready() && !c.queued {
-                                c.queued = true;
-                                if sequence <= visible {
-                                    ready.push(Runnable::Consumer(consumer));
-                                } else {
-                                    parked.push(Runnable::Consumer(consumer));
-                                }
+                        c.consumer.stored(sequence, &subject);
+                        if c.consumer.is_ready() && !c.queued {
+                            c.queued = true;
+                            if sequence <= visible {
+                                cx.ready.push(Runnable::Consumer(c.id));
+                            } else {
+                                self.parked.push(Runnable::Consumer(c.id));
                             }
                         }
                     });
                 }
                 StreamEffect::Removed { sequence, subject } => {
-                    let store = entry.stream.store();
-                    let interest = Listeners { out, account };
-                    let mut turn = Turn { store, interest: &interest, visible, now };
+                    let store = self.stream.store();
+                    let interest = Listeners { out: cx.out, account };
+                    let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
                     cost += COST_OF_REMOVAL;
-                    entry.filters.matching(&subject, |consumer| {
+                    let mut notify = |c: &mut ConsumerEntry| {
+                        c.consumer.removed(&mut turn, sequence, &subject);
+                        touched.push(c.id);
+                    };
+                    self.consumers.matching(&subject, |c| {
                         cost += COST_OF_REMOVAL;
-                        if let Some(c) = consumers.get_mut(&consumer) {
-                            c.consumer.removed(&mut turn, sequence, &subject);
-                            touched.push(consumer);
-                        }
+                        notify(c);
                     });
-                    cost += entry.refiltered.len();
-                    entry.refiltered.retain(|consumer| {
-                        let Some(c) = consumers.get_mut(consumer) else { return false };
-                        if !c.consumer.takes(&subject) {
-                            c.consumer.removed(&mut turn, sequence, &subject);
-                            touched.push(*consumer);
-                        }
-                        c.consumer.holds_deliveries()
-                    });
+                    cost += self.consumers.formerly_matching(&subject, notify);
                 }
                 StreamEffect::RemovedMany { .. } => {
-                    let consumers = entry.consumer_ids.values().copied().collect();
-                    entry.event =
+                    let consumers = self.consumers.ids().collect();
+                    self.notifications.event =
                         Some(Box::new(ConsumerEvent { what: EventKind::Removed, consumers }));
                 }
                 StreamEffect::Purged { filter, matching_first, last, .. } => {
-                    let consumers = entry.consumer_ids.values().copied().collect();
+                    let consumers = self.consumers.ids().collect();
                     // No matching message is left, so the next one follows the stream's last.
                     let first = if matching_first.is_zero() { last.next() } else { matching_first };
                     let what = EventKind::Purged { filter, first };
-                    entry.event = Some(Box::new(ConsumerEvent { what, consumers }));
+                    self.notifications.event = Some(Box::new(ConsumerEvent { what, consumers }));
                 }
                 StreamEffect::Advisory { subject, json } => {
-                    if out.has_interest(account, subject.as_bytes()) {
+                    if cx.out.has_interest(account, subject.as_bytes()) {
                         let message = Outgoing::plain(subject.as_bytes(), &json);
-                        out.send(account, ClientId::API, message);
+                        cx.out.send(account, ClientId::API, message);
                     }
                 }
-                StreamEffect::SystemAdvisory { subject, json } => out.send_system(&subject, &json),
-                StreamEffect::Usage { delta } => {
-                    let config = entry.stream.config();
-                    let (shard, storage) = (self.shard, config.storage);
-                    self.usage.used.add_on(shard, storage, delta);
-                    if let Some(state) = self.accounts.get(account) {
-                        state.usage.with_tier(config.num_replicas, |_, _, used| {
-                            used.add_on(shard, storage, delta);
-                        });
-                    }
+                StreamEffect::SystemAdvisory { subject, json } => {
+                    cx.out.send_system(&subject, &json)
                 }
+                StreamEffect::Usage { delta } => self.add_usage(delta, cx),
                 StreamEffect::Subscribe { id: source, subject } => {
                     let subject = String::from_utf8_lossy(&subject).into_owned();
-                    let target = Target::Source(id, source);
-                    entry.sources.insert(source);
-                    out.subscribe(account, id.client(), &subject, None, target);
+                    let target = Target::Source(self.id, source);
+                    self.subscriptions.set_source(source, true);
+                    cx.out.subscribe(account, self.id.client(), &subject, None, target);
                 }
                 StreamEffect::Unsubscribe { id: source } => {
-                    entry.sources.remove(&source);
-                    out.unsubscribe_all(Target::Source(id, source));
+                    self.subscriptions.set_source(source, false);
+                    cx.out.unsubscribe_all(Target::Source(self.id, source));
                 }
                 StreamEffect::MirrorCaughtUp => follow.caught_up = true,
                 StreamEffect::StoreFailed(error) => follow.failed = Some(error),
-                StreamEffect::Warn(text) => out.warn_rate_limited(&text),
+                StreamEffect::Warn(text) => cx.out.warn_rate_limited(&text),
             }
         }
-        if entry.stream.proposed_bytes().is_some() {
-            self.for_cluster.proposers.insert(id.into());
+        if self.stream.proposed_bytes().is_some() {
+            cx.for_cluster.add_proposer(self.id);
         }
-        let deadline = if entry.awaits_maintenance {
-            entry.stream.own_deadline()
+        let deadline = if self.maintenance.is_queued() {
+            self.stream.own_deadline()
         } else {
-            entry.stream.next_deadline()
+            self.stream.next_deadline()
         };
-        self.schedule.arm(Asset::Stream(id), deadline);
-        let is_behind = entry.stream.last_sequence() > entry.stream.committed_sequence();
-        let must_commit = is_behind && entry.stream.write_error().is_none();
-        self.replies.set_publish_acks(&mut entry.held, entry.stream.pending_acks());
-        let replaces = entry.stream.has_rollup();
-        let lags = entry.is_cut_short || entry.stream.has_more();
-        for removal in entry.stream.take_removals() {
+        cx.schedule.arm(Asset::Stream(self.id), deadline);
+        let is_behind = self.stream.last_sequence() > self.stream.committed_sequence();
+        let must_commit = is_behind && self.stream.write_error().is_none();
+        cx.replies.set_publish_acks(&mut self.held, self.stream.pending_acks());
+        let replaces = self.stream.has_rollup();
+        let lags = self.notifications.is_cut_short || self.stream.has_more();
+        for removal in self.stream.take_removals() {
             // No reply waits for this job.
-            let job = Job::new(JobClass::Long, move || drop(removal.run()), |_, (), _, _| {});
-            self.jobs.push(&entry.account, job);
+            cx.jobs.spawn(
+                JobClass::Long,
+                &self.account,
+                move || drop(removal.run()),
+                |_, (), _, _| {},
+            );
         }
         work_counter::count(cost + sent);
-        let failed = follow.failed.map(|error| (entry.name.clone(), error));
         if must_commit {
-            self.mark_dirty(id);
+            self.mark_dirty(cx);
         }
         // First, or a consumer's acknowledgements would come back here and do the next part in the same turn.
         if lags {
-            self.lag(id);
+            self.lag(cx);
         }
         // Pump each consumer once.
         touched.sort_unstable();
         touched.dedup();
         for consumer in touched {
-            self.pump_consumer(consumer, now, out);
+            self.pump_consumer(consumer, cx);
         }
         if replaces {
-            self.spawn_rollup(id);
+            self.spawn_rollup(cx);
         }
-        if !self.snapshots.is_empty() {
-            self.bound_kept_messages(id, now, out);
-        }
+        cx.bound_kept_messages(self);
         if follow.caught_up {
-            self.serve_origin_gets(id, out);
+            self.serve_origin_gets(cx);
         }
-        if let Some((name, error)) = failed {
-            self.store_failed(&name, error, now, out);
-        }
-    }
-
-    /// Sets whether the unreplicated file streams of all shards refuse messages, because the disk
-    /// space that is left is reserved. Reports a change.
-    pub fn set_disk_full(&mut self, is_full: bool, now: Timestamp, out: &mut dyn Host) {
-        if self.usage.is_disk_full.swap(is_full, std::sync::atomic::Ordering::Relaxed) == is_full {
-            return;
-        }
-        if is_full {
-            out.log(Level::Error, "JetStream is out of disk space: purge streams or add space");
-            self.advise_out_of_space("", now, out);
-        } else {
-            out.log(Level::Info, "JetStream has disk space again");
-        }
-    }
-
-    /// Handles a failed store. Other stores keep running, and deletions free space. JetStream stops
-    /// entirely only if it may not write at all.
-    fn store_failed(
-        &mut self,
-        stream: &str,
-        error: StoreError,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        out.log(
-            Level::Error,
-            &format!("JetStream failed to store messages of '{stream}': {error}"),
-        );
-        match error {
-            StoreError::NoSpace(_) => self.advise_out_of_space(stream, now, out),
-            StoreError::PermissionDenied(_) => self.shut_down(error, out),
-            _ => {}
+        if let Some(error) = follow.failed {
+            cx.store_failed(&self.name, error);
         }
     }
 
@@ -295,34 +270,30 @@ impl Shard {
     pub(super) fn with_consumer<R>(
         &mut self,
         id: ConsumerId,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
         f: impl FnOnce(&mut ConsumerEntry, &mut Turn<'_>) -> R,
     ) -> Option<R> {
-        let stream = self.streams.of_consumer_mut(id)?;
-        let entry = stream.consumers.get_mut(&id)?;
+        let entry = self.consumers.get_mut(id)?;
         let result = {
-            let interest = Listeners { out, account: &stream.account };
-            let visible = stream.stream.committed_sequence();
-            let store: &mut dyn Store = stream.stream.store();
-            let mut turn = Turn { store, interest: &interest, visible, now };
+            let interest = Listeners { out: cx.out, account: &self.account };
+            let visible = self.stream.committed_sequence();
+            let store: &mut dyn Store = self.stream.store();
+            let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
             f(entry, &mut turn)
         };
-        self.pump_consumer(id, now, out);
+        self.pump_consumer(id, cx);
         Some(result)
     }
 
     /// Carries out a consumer's pending effects.
-    pub(super) fn pump_consumer(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
+    pub(super) fn pump_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let mut acked: Vec<(StreamSequence, StreamSequence)> = Vec::new();
         let mut acked_in_bulk = Vec::new();
         let mut review = None;
         let mut delete = false;
-        let is_clustered = self.settings.clustered.is_some();
-        let Some(stream) = self.streams.of_consumer_mut(id) else { return };
-        let Some(entry) = stream.consumers.get_mut(&id) else { return };
-        let (stream_id, account) = (entry.stream, &stream.account);
-        let from = stream_id.client();
+        let is_clustered = cx.settings.clustered.is_some();
+        let Some(entry) = self.consumers.get_mut(id) else { return };
+        let (account, from) = (&self.account, self.id.client());
         while let Some(effect) = entry.next_effect() {
             match effect {
                 ConsumerEffect::Deliver(delivery) => {
@@ -333,11 +304,11 @@ impl Shard {
                         header: delivery.header(),
                         payload: delivery.payload(),
                     };
-                    if !out.send(account, from, message) {
-                        let visible = stream.stream.committed_sequence();
-                        let interest = Listeners { out, account };
-                        let store = stream.stream.store();
-                        let mut turn = Turn { store, interest: &interest, visible, now };
+                    if !cx.out.send(account, from, message) {
+                        let visible = self.stream.committed_sequence();
+                        let interest = Listeners { out: cx.out, account };
+                        let store = self.stream.store();
+                        let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
                         let sequence = delivery.message.sequence();
                         entry.consumer.delivery_failed(&mut turn, sequence, &delivery.to);
                     }
@@ -346,19 +317,19 @@ impl Shard {
                     let (reply, header) = (&reply[..], &header[..]);
                     let message = Outgoing { reply, header, ..Outgoing::plain(&subject, b"") };
                     // Ignore the result: a client that has left needs no status.
-                    out.send(account, from, message);
+                    cx.out.send(account, from, message);
                 }
                 // Not from the stream's client, which does not get its own messages: the consumer's
                 // stream may be the one that stores its dead letters.
                 ConsumerEffect::DeadLetter(letter) => {
                     let plain = Outgoing::plain(letter.subject.as_bytes(), &letter.payload);
                     let (reply, header) = (letter.reply.as_bytes(), &letter.header[..]);
-                    out.send(account, ClientId::API, Outgoing { reply, header, ..plain });
+                    cx.out.send(account, ClientId::API, Outgoing { reply, header, ..plain });
                 }
                 ConsumerEffect::DeadLetterReplies(subject) => {
-                    out.unsubscribe_all(Target::DeadLetter(id));
+                    cx.out.unsubscribe_all(Target::DeadLetter(id));
                     if let Some(subject) = subject {
-                        out.subscribe(
+                        cx.out.subscribe(
                             account,
                             ClientId::API,
                             &subject,
@@ -369,11 +340,11 @@ impl Shard {
                 }
                 ConsumerEffect::Advisory(advisory) => {
                     let subject = advisory.subject();
-                    if out.has_interest(account, subject.as_bytes()) {
-                        let domain = self.settings.domain.as_deref();
-                        let json = advisory.to_json(&self.random.id(), domain);
+                    if cx.out.has_interest(account, subject.as_bytes()) {
+                        let domain = cx.settings.domain.as_deref();
+                        let json = advisory.to_json(&cx.random.id(), domain);
                         let message = Outgoing::plain(subject.as_bytes(), &json);
-                        out.send(account, ClientId::API, message);
+                        cx.out.send(account, ClientId::API, message);
                     }
                 }
                 // `next_effect` has already taken the proposals.
@@ -382,139 +353,106 @@ impl Shard {
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
                 ConsumerEffect::InterestChanged { from } => review = Some(from),
                 ConsumerEffect::Delete if is_clustered && !entry.consumer.config().direct => {
-                    self.for_cluster.unused.push_back(id);
+                    cx.for_cluster.push(ShardEvent::Inactive(id));
                 }
                 ConsumerEffect::Delete => delete = true,
-                ConsumerEffect::Warn(text) => out.log(Level::Warn, &text),
-                ConsumerEffect::Error(text) => out.log(Level::Error, &text),
+                ConsumerEffect::Warn(text) => cx.out.log(Level::Warn, &text),
+                ConsumerEffect::Error(text) => cx.out.log(Level::Error, &text),
             }
         }
-        self.schedule.arm(Asset::Consumer(id), entry.consumer.next_deadline());
+        cx.schedule.arm(Asset::Consumer(id), entry.consumer.next_deadline());
         if entry.consumer.wants_write() {
-            self.commits.hurry(id);
+            cx.commits.hurry(id);
         }
         if let Some(unsent) = &mut entry.unsent {
-            unsent.send_responses(out);
+            unsent.send_responses(cx.out);
             if unsent.has_proposals() {
-                self.for_cluster.proposers.insert(id.into());
+                cx.for_cluster.add_proposer(id);
             }
         }
         let needs_task = entry.consumer.needs_task();
         if entry.consumer.is_ready() && !entry.queued && !entry.awaits_quorum() {
             entry.queued = true;
-            self.ready.push(Runnable::Consumer(id));
+            cx.ready.push(Runnable::Consumer(id));
         }
-        if needs_task && stream.uncounted.insert(id) {
-            self.lag(stream_id);
+        if needs_task && self.uncounted.insert(id) {
+            self.lag(cx);
         }
         for (first, last) in acked {
-            self.release_acked(stream_id, first, last, now, out);
+            self.release_acked(first, last, cx);
         }
         for all in acked_in_bulk {
             // Only the stream's leader proposes removals.
-            if self.stream(stream_id).is_some_and(|found| !found.is_replicated() || found.leads()) {
-                self.release_later(stream_id, Release::Acknowledged(all));
+            if !self.stream.is_replicated() || self.stream.leads() {
+                self.release_later(Release::Acknowledged(all), cx);
             }
         }
         if let Some(from) = review {
-            self.release_from(stream_id, from, now, out);
+            self.release_from(from, cx);
         }
         if delete {
-            self.remove_consumer(id, now, out);
-        }
-    }
-
-    /// Gives the work that is queued a turn each. To be called while [`Shard::has_work`].
-    pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
-        self.debug_check();
-        for served in 0..self.ready.len() {
-            if served > 0 && out.is_turn_over() {
-                return;
-            }
-            match self.ready.pop() {
-                None => return,
-                Some(Runnable::Consumer(id)) => self.run_consumer(id, now, out),
-                Some(Runnable::Snapshot(id)) => self.send_snapshot(id, now, out),
-                Some(Runnable::DirectGet(id, get)) => self.resume_direct(id, *get, out),
-                Some(Runnable::Step(next)) => self.run_step(next, now, out),
-                Some(Runnable::Stream(id)) if self.store_queue(id).is_none() => {}
-                Some(Runnable::Stream(id)) => {
-                    self.run_stream(id, now, out);
-                    if self.yields_to_replica(id) {
-                        return;
-                    }
-                }
-            }
+            self.remove_consumer(id, cx);
         }
     }
 
     /// Lets a consumer deliver within its budget, or parks it at its stream.
-    fn run_consumer(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
-        let Some(stream) = self.streams.of_consumer_mut(id) else { return };
-        let Some(entry) = stream.consumers.get_mut(&id) else { return };
+    pub(super) fn run_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        let Some(entry) = self.consumers.get_mut(id) else { return };
         if entry.unannounced || entry.handover == Handover::Created || entry.awaits_quorum() {
             entry.queued = false;
             return;
         }
-        let (stream_id, has_slow_read) = (entry.stream, entry.consumer.has_slow_read());
-        if stream.is_busy() || !stream.stream.replica_status().is_consistent {
-            return stream.parked.push(Runnable::Consumer(id));
+        let has_slow_read = entry.consumer.has_slow_read();
+        if self.is_busy() || !self.stream.replica_status().is_consistent {
+            return self.parked.push(Runnable::Consumer(id));
         }
         if has_slow_read {
-            return self.spawn_lookup(id);
+            return self.spawn_lookup(id, cx);
         }
-        let waits = self.with_consumer(id, now, out, |entry, turn| {
+        let waits = self.with_consumer(id, cx, |entry, turn| {
             let is_replica = entry.consumer.is_replica();
             let budget = if is_replica { Budget::REPLICATED } else { Budget::default() };
             entry.consumer.deliver(turn, budget);
             entry.queued = entry.consumer.awaits_commit();
             entry.queued
         });
-        if waits == Some(true)
-            && let Some(stream) = self.streams.get_mut(&stream_id)
-        {
-            stream.parked.push(Runnable::Consumer(id));
-        }
-    }
-
-    /// Runs a bounded number of due timers; the rest stay due.
-    pub fn tick(&mut self, now: Timestamp, out: &mut dyn Host) {
-        self.debug_check();
-        self.sync_late(now);
-        self.send_delayed(now, out);
-        self.report_drops(now, out);
-        // Collect first, so that deadlines armed during this call wait for the next one and the loop ends.
-        let mut due = Vec::new();
-        while due.len() < MAX_DUE
-            && let Some(timer) = self.schedule.take_due(now)
-        {
-            due.push(timer);
-        }
-        for (served, (deadline, asset)) in due.into_iter().enumerate() {
-            match asset {
-                _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(deadline)),
-                Asset::Stream(id) => {
-                    if self.tick_stream(id, now) {
-                        self.mark_dirty(id);
-                        self.pump_stream(id, now, out);
-                    }
-                }
-                Asset::Snapshot(id) => self.tick_snapshot(id, now, out),
-                Asset::Restore(id) => self.tick_restore(id, now, out),
-                Asset::Consumer(id) => {
-                    let stream = self.streams.consumer(id).map(|entry| entry.stream);
-                    match stream.and_then(|stream| self.busy_queue(stream)) {
-                        Some(queue) => queue.record_due(id),
-                        None => self.tick_consumer(id, now, out),
-                    }
-                }
-            }
+        if waits == Some(true) {
+            self.parked.push(Runnable::Consumer(id));
         }
     }
 
     /// Runs a consumer's due timers.
-    pub(super) fn tick_consumer(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
-        self.with_consumer(id, now, out, |entry, turn| entry.consumer.tick(turn));
-        self.write_consumer(id, now);
+    pub(super) fn tick_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        self.with_consumer(id, cx, |entry, turn| entry.consumer.tick(turn));
+        self.write_consumer(id, cx);
+    }
+
+    /// Tells the next consumer of a new retention policy, and the stream of that consumer's filters. Returns how many
+    /// filters that were; `None` if all consumers know.
+    fn notify_retention(&mut self) -> Option<usize> {
+        let id = self.notifications.unaware.pop()?;
+        let (retention, mut told) = (self.stream.config().retention, 1);
+        let count = self.consumers.public_count() as u64;
+        if let Some(entry) = self.consumers.get_mut(id) {
+            entry.consumer.follow_retention(retention);
+            if retention == RetentionPolicy::Interest {
+                for filter in filters_of(entry.consumer.config()) {
+                    self.stream.record_interest(filter.as_bytes(), true, count);
+                    told += 1;
+                }
+            }
+        }
+        if self.notifications.unaware.is_empty() {
+            self.notifications.unaware = Vec::new();
+            self.stream.complete_interest();
+        }
+        Some(told)
+    }
+
+    /// Begins to notify the consumers of a new retention policy.
+    pub(super) fn adopt_retention(&mut self, cx: &mut ShardContext<'_>) {
+        self.notifications.unaware = self.consumers.ids().collect();
+        self.stream.restart_interest(self.consumers.is_empty());
+        self.pump_stream(cx);
     }
 }

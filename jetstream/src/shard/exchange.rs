@@ -5,7 +5,7 @@
 //! So a client's publishes and requests for one stream keep their order.
 //!
 //! A shard never touches another one. For a reply that needs all shards, it sends each a [`ShardMessage`] and
-//! continues; their parts come back the same way ([`Shard::gather`]). The driver must deliver the messages from one
+//! continues; their parts come back the same way ([`Exchange::gather`]). The driver must deliver the messages from one
 //! shard to another in order.
 
 use super::scheduler::job::Continuation;
@@ -52,10 +52,6 @@ impl ShardId {
     pub fn stream_shards(self) -> Range<usize> {
         self.first..self.count
     }
-
-    fn others(self) -> impl Iterator<Item = usize> {
-        (0..self.count).filter(move |index| *index != self.index)
-    }
 }
 
 /// Which of `count` shards holds a stream. Nothing on the disk depends on it: `count` may differ at each start.
@@ -94,21 +90,10 @@ pub(super) fn stream_of_request(subject: &[u8]) -> Option<&str> {
 type Query = Arc<dyn Fn(&mut Shard, Timestamp, &mut dyn Host) + Send + Sync>;
 
 /// A message from one shard to another. The driver gives it to [`Shard::shard_message`] of the receiver.
-pub struct ShardMessage(Content);
+pub struct ShardMessage(Continuation);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct GatheringId(u64);
-
-enum Content {
-    /// Shard `from` asks for a part of its gathering `number`.
-    Query { from: usize, number: GatheringId, query: Query },
-    /// The receiver has added its part.
-    Part { number: GatheringId },
-    /// Work that the receiver continues.
-    Call(Continuation),
-    /// The sender cannot store anything any more, and JetStream ends on all shards.
-    Failed(String),
-}
 
 impl fmt::Debug for ShardMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -128,8 +113,13 @@ struct Gathering {
 }
 
 /// A shard's exchanges in progress with the other shards.
-#[derive(Default)]
+///
+/// Invariant: gatherings complete in the order in which they began, and at most [`MAX_ACTIVE`] have
+/// been sent out.
 pub(super) struct Exchange {
+    shard: ShardId,
+    /// Calls for this shard.
+    inbox: VecDeque<Continuation>,
     /// Messages that the driver has not taken yet, with the numbers of their receivers.
     outbox: Vec<(usize, ShardMessage)>,
     /// Gatherings in the order in which they began and will complete. The first `active` were sent out.
@@ -140,6 +130,18 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
+    pub fn new(shard: ShardId) -> Exchange {
+        Exchange {
+            shard,
+            inbox: VecDeque::new(),
+            outbox: Vec::new(),
+            gatherings: VecDeque::new(),
+            active: 0,
+            last_number: GatheringId::default(),
+            waiting_bytes: 0,
+        }
+    }
+
     /// Whether so many requests wait for the other shards that another one must be dropped. Holding back the
     /// inbox instead would let one account's lists stop the publishers of all.
     pub fn is_full(&self) -> bool {
@@ -155,77 +157,43 @@ impl Exchange {
     pub fn remove_waiting(&mut self, bytes: usize) {
         self.waiting_bytes -= bytes;
     }
-}
 
-impl Shard {
-    /// The position of this shard among those of its server.
-    pub fn shard(&self) -> ShardId {
-        self.shard
-    }
-
-    /// Takes the messages for other shards, with the numbers of their receivers.
-    pub fn take_shard_messages(&mut self) -> Vec<(usize, ShardMessage)> {
-        std::mem::take(&mut self.exchange.outbox)
-    }
-
-    /// Handles a message of another shard.
-    pub fn shard_message(&mut self, message: ShardMessage, now: Timestamp, out: &mut dyn Host) {
-        self.debug_check();
-        match message.0 {
-            Content::Query { from, number, query } => {
-                query(self, now, out);
-                self.exchange.outbox.push((from, ShardMessage(Content::Part { number })));
-            }
-            Content::Part { number } => {
-                let mut gatherings = self.exchange.gatherings.iter_mut();
-                if let Some(gathering) = gatherings.find(|found| found.number == number) {
-                    gathering.parts += 1;
-                }
-                self.advance_gatherings(now, out);
-            }
-            Content::Call(call) => call(self, now, out),
-            Content::Failed(reason) => self.stop_serving(reason, out),
-        }
-    }
-
-    /// Tells the other shards that JetStream ends.
-    pub(super) fn announce_failure(&mut self, reason: &str) {
-        let failed = |to| (to, ShardMessage(Content::Failed(reason.to_owned())));
-        self.exchange.outbox.extend(self.shard.others().map(failed));
-    }
-
-    /// Continues with `call` on a shard, at once if it is this one.
-    pub(super) fn on_shard(
+    /// Queues a call for a shard, which may be this one.
+    pub fn send(
         &mut self,
-        shard: usize,
+        to: usize,
         call: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
-        now: Timestamp,
-        out: &mut dyn Host,
     ) {
-        if shard == self.shard.index {
-            call(self, now, out);
+        let message = ShardMessage(Box::new(call));
+        if to == self.shard.index {
+            self.received(message)
         } else {
-            self.exchange.outbox.push((shard, ShardMessage(Content::Call(Box::new(call)))));
+            self.outbox.push((to, message))
         }
     }
 
-    /// Runs `query` on every shard, then `completion` here with the results in any order. Without other shards
-    /// both have run when this returns. `bytes` is the memory that `completion` holds meanwhile.
-    pub(super) fn gather<T: Send + 'static>(
+    pub fn received(&mut self, message: ShardMessage) {
+        self.inbox.push_back(message.0);
+    }
+
+    pub fn take_outbox(&mut self) -> Vec<(usize, ShardMessage)> {
+        std::mem::take(&mut self.outbox)
+    }
+
+    /// Has every shard run `query`, and then this one `completion` with the results in any order.
+    /// `bytes` is the memory that `completion` holds meanwhile.
+    pub fn gather<T: Send + 'static>(
         &mut self,
         bytes: usize,
         query: impl Fn(&mut Shard, Timestamp, &mut dyn Host) -> T + Send + Sync + 'static,
         completion: impl FnOnce(&mut Shard, Vec<T>, Timestamp, &mut dyn Host) + Send + 'static,
-        now: Timestamp,
-        out: &mut dyn Host,
     ) {
         let parts = Arc::new(Mutex::new(Vec::new()));
         let gathered = parts.clone();
-        let exchange = &mut self.exchange;
-        exchange.last_number.0 += 1;
-        exchange.add_waiting(bytes);
-        exchange.gatherings.push_back(Gathering {
-            number: exchange.last_number,
+        self.last_number.0 += 1;
+        self.add_waiting(bytes);
+        self.gatherings.push_back(Gathering {
+            number: self.last_number,
             query: Arc::new(move |shard, now, out| {
                 let part = query(shard, now, out);
                 parts.lock().unwrap_or_else(PoisonError::into_inner).push(part);
@@ -238,35 +206,54 @@ impl Shard {
             }),
             bytes,
         });
-        self.advance_gatherings(now, out);
     }
 
-    /// Completes the gatherings that have all their parts, and sends out those that wait.
-    fn advance_gatherings(&mut self, now: Timestamp, out: &mut dyn Host) {
+    /// The next call that this shard must run. Sends out the gatherings that may begin.
+    pub fn poll(&mut self) -> Option<Continuation> {
         let ShardId { index: from, count, .. } = self.shard;
-        loop {
-            let exchange = &mut self.exchange;
-            if exchange.gatherings.front().is_some_and(|first| first.parts == count)
-                && let Some(complete) = exchange.gatherings.pop_front()
-            {
-                exchange.active -= 1;
-                exchange.remove_waiting(complete.bytes);
-                (complete.completion)(self, now, out);
-                continue;
-            }
-            let at = exchange.active;
-            let Some(next) = exchange.gatherings.get(at).filter(|_| at < MAX_ACTIVE) else {
-                return;
-            };
-            let (number, query) = (next.number, next.query.clone());
-            exchange.active += 1;
-            let ask =
-                |to| (to, ShardMessage(Content::Query { from, number, query: query.clone() }));
-            exchange.outbox.extend(self.shard.others().map(ask));
-            query(self, now, out);
-            if let Some(next) = self.exchange.gatherings.get_mut(at) {
-                next.parts += 1;
-            }
+        if let Some(call) = self.inbox.pop_front() {
+            return Some(call);
         }
+        if self.gatherings.front()?.parts == count {
+            let complete = self.gatherings.pop_front()?;
+            self.active -= 1;
+            self.remove_waiting(complete.bytes);
+            return Some(complete.completion);
+        }
+        let next = self.gatherings.get(self.active).filter(|_| self.active < MAX_ACTIVE)?;
+        let (number, query) = (next.number, next.query.clone());
+        self.active += 1;
+        for to in 0..count {
+            let query = query.clone();
+            self.send(to, move |shard, now, out| {
+                query(shard, now, out);
+                shard.exchange.send(from, move |shard, _, _| shard.exchange.add_part(number));
+            });
+        }
+        self.inbox.pop_front()
+    }
+
+    fn add_part(&mut self, number: GatheringId) {
+        if let Some(gathering) = self.gatherings.iter_mut().find(|it| it.number == number) {
+            gathering.parts += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gatherings_are_bounded_and_complete_in_order() {
+        let mut exchange = Exchange::new(ShardId { index: 0, count: 2, first: 0 });
+        (0..=MAX_ACTIVE).for_each(|_| exchange.gather(1, |_, _, _| (), |_, _, _, _| {}));
+        assert_eq!(std::iter::from_fn(|| exchange.poll()).count(), MAX_ACTIVE);
+        assert_eq!(exchange.take_outbox().len(), MAX_ACTIVE);
+        [2, 2, 1].into_iter().for_each(|number| exchange.add_part(GatheringId(number)));
+        assert!(exchange.poll().is_none(), "the second waits for the first");
+        exchange.add_part(GatheringId(1));
+        assert_eq!(std::iter::from_fn(|| exchange.poll()).count(), 3, "two end, and one begins");
+        assert_eq!(exchange.waiting_bytes, MAX_ACTIVE - 1);
     }
 }

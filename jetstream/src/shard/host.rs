@@ -1,6 +1,6 @@
 //! What the engine needs from its driver: messages, subscriptions, logging.
 
-use super::{ConsumerId, GroupId, RestoreId, SnapshotId, StreamId, Watcher};
+use super::{AssetId, ConsumerId, GroupId, RestoreId, SnapshotId, StreamId, Watcher};
 use crate::config::StreamConfig;
 use crate::stream::SubscriptionId;
 use bytes::Bytes;
@@ -48,6 +48,20 @@ pub enum Target {
     Cluster,
     /// Requests to the API that one shard of a clustered server passes to another.
     Forwarded,
+}
+
+impl Target {
+    /// The stream or consumer that takes its messages.
+    pub(super) fn asset(self) -> Option<AssetId> {
+        use Target::*;
+        match self {
+            Publish(id) | DirectGet(id) | DirectGetLast(id) | Source(id, _) | StreamAck(id) => {
+                Some(id.into())
+            }
+            Ack(id) | FlowControl(id) | Next(id) | DeadLetter(id) => Some(id.into()),
+            Api | SnapshotAck(_) | Restore(_) | Group(_) | Cluster | Forwarded => None,
+        }
+    }
 }
 
 /// Where a push consumer delivers.

@@ -4,7 +4,7 @@ use super::accounts::usage;
 use super::accounts::usage::UNTIERED;
 use super::api::info::InfoOptions;
 use super::recovery::paths;
-use super::{ConsumerId, Host, Shard, StreamId};
+use super::{ConsumerId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use crate::api::responses::ClusterInfo;
 use crate::config::{StorageType, StreamConfig};
 use crate::consumer::ConsumerInfo;
@@ -247,12 +247,12 @@ impl Shard {
     /// All accounts together, on this shard.
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
-        for account in self.accounts.values().filter(|account| account.enabled) {
+        for (_, account) in self.accounts.iter().filter(|(_, account)| account.enabled) {
             totals.accounts += 1;
-            for entry in account.streams.values().filter_map(|id| self.streams.get(id)) {
+            for entry in self.streams.of_account(account) {
                 let state = entry.stream.state();
                 totals.streams += 1;
-                totals.consumers += entry.public_count();
+                totals.consumers += entry.consumers.public_count();
                 totals.messages += state.messages;
                 totals.bytes += state.bytes;
             }
@@ -262,14 +262,7 @@ impl Shard {
 
     /// Which accounts use JetStream, if that has changed since the last call.
     pub fn changed_accounts(&mut self) -> Option<AccountsInUse> {
-        if !std::mem::take(&mut self.accounts_changed) {
-            return None;
-        }
-        let with_streams = self.accounts.iter().filter(|(_, account)| !account.streams.is_empty());
-        Some(AccountsInUse {
-            enabled: self.accounts.values().filter(|account| account.enabled).count(),
-            with_streams: with_streams.map(|(name, _)| name.clone()).collect(),
-        })
+        self.accounts.take_changed()
     }
 
     /// The names of the accounts that are wanted, in order.
@@ -323,9 +316,9 @@ impl Shard {
         };
         if wanted.streams {
             let (page, rest) = self.page_of_details(&account.streams, wanted, from);
-            let details = page
-                .into_iter()
-                .filter_map(|(id, consumers)| self.stream_detail(id, &consumers, wanted, now, out));
+            let details = page.into_iter().filter_map(|(id, consumers)| {
+                self.with_stream(id, now, out, |it, cx| it.stream_detail(&consumers, wanted, cx))
+            });
             (detail.stream_detail, detail.rest) = (details.collect(), rest);
         }
         Some(detail)
@@ -350,9 +343,12 @@ impl Shard {
                 return (page, Some(rest("")));
             }
             let first = if *name == from.stream { &*from.consumer } else { "" };
-            let entry = self.streams.get(id).filter(|_| wanted.consumers);
+            let entry = self.entry(*id).filter(|_| wanted.consumers);
             let mut consumers = entry.into_iter().flat_map(|entry| {
-                entry.consumer_ids.range::<str, _>((Bound::Included(first), Bound::Unbounded))
+                entry
+                    .consumers
+                    .by_name()
+                    .range::<str, _>((Bound::Included(first), Bound::Unbounded))
             });
             let shown: Vec<ConsumerId> = consumers.by_ref().take(room).map(|(_, id)| *id).collect();
             room = room.saturating_sub(1 + shown.len());
@@ -362,47 +358,6 @@ impl Shard {
             }
         }
         (page, None)
-    }
-
-    fn stream_detail(
-        &mut self,
-        id: StreamId,
-        consumers: &[ConsumerId],
-        wanted: &DetailOptions,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<StreamDetail> {
-        let info =
-            self.stream_info(id, InfoOptions { cluster: true, ..InfoOptions::default() }, now)?;
-        let entry = self.streams.get(&id)?;
-        let name = entry.name.clone();
-        // The info of a clustered stream counts the consumers of all servers.
-        let public = entry.public_count();
-        let state = StreamState { consumers: public as u64, ..info.state };
-        let (mut shown, mut direct) = (Vec::new(), Vec::new());
-        work_counter::count((1 + consumers.len()) * STEPS_OF_A_DETAIL);
-        for &consumer in consumers {
-            let is_direct =
-                self.streams.consumer(consumer).is_some_and(|c| c.consumer.config().direct);
-            let Some(mut info) = self.consumer_info(consumer, false, now, out) else { continue };
-            if !wanted.config {
-                info.config = None;
-            }
-            if is_direct { direct.push(info) } else { shown.push(info) }
-        }
-        Some(StreamDetail {
-            name,
-            created: info.created,
-            cluster: info.cluster,
-            config: wanted.config.then_some(info.config),
-            state,
-            consumer_detail: shown,
-            direct_consumer_detail: if wanted.direct_consumers { direct } else { Vec::new() },
-            mirror: info.mirror,
-            sources: info.sources,
-            stream_raft_group: String::new(),
-            consumer_raft_groups: Vec::new(),
-        })
     }
 
     /// Checks that all of this shard's stored assets are present and working; an empty name stands for all.
@@ -415,17 +370,18 @@ impl Shard {
         stored: &StoredStreams,
     ) -> Result<(), Vec<Unhealthy>> {
         let mut wrong = Vec::new();
-        if !account.is_empty() && !self.is_enabled(account) {
+        if !account.is_empty() && !self.accounts.is_enabled(account) {
             return Err(vec![Unhealthy::not_found([account, "", ""])]);
         }
-        for (name, state) in &self.accounts {
+        for (name, state) in self.accounts.iter() {
             if !state.enabled || (!account.is_empty() && name != account) {
                 continue;
             }
             if !stream.is_empty() && !self.shard.holds(name, stream) {
                 continue;
             }
-            let is_known = state.streams.contains_key(stream) || state.offline.contains_key(stream);
+            let is_known =
+                state.streams.contains_key(stream) || self.offline.contains(name, stream);
             if !stream.is_empty() && !is_known {
                 wrong.push(Unhealthy::not_found([name, stream, ""]));
                 continue;
@@ -436,7 +392,7 @@ impl Shard {
                 // The stream may have been deleted since the listing.
                 if is_wanted
                     && !self.is_taken(name, lost)
-                    && self.disk.exists(&self.stream_dir(name, lost))
+                    && self.files.disk().exists(&self.files.stream_dir(name, lost))
                 {
                     let text = format!("JetStream stream '{name} > {lost}' could not be recovered");
                     wrong.push(Unhealthy::new(false, [name, lost, ""], text));
@@ -446,8 +402,8 @@ impl Shard {
                 if !stream.is_empty() && known != stream {
                     continue;
                 }
-                let Some(entry) = self.streams.get(id) else { continue };
-                if !consumer.is_empty() && !entry.consumer_ids.contains_key(consumer) {
+                let Some(entry) = self.entry(*id) else { continue };
+                if !consumer.is_empty() && !entry.consumers.by_name().contains_key(consumer) {
                     wrong.push(Unhealthy::not_found([name, known, consumer]));
                 }
                 if let Some(error) = entry.stream.trouble() {
@@ -457,5 +413,44 @@ impl Shard {
             }
         }
         if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+    }
+}
+
+impl StreamEntry {
+    fn stream_detail(
+        &mut self,
+        consumers: &[ConsumerId],
+        wanted: &DetailOptions,
+        cx: &mut ShardContext<'_>,
+    ) -> StreamDetail {
+        let info = self.stream_info(InfoOptions { cluster: true, ..InfoOptions::default() }, cx);
+        let name = self.name.clone();
+        // The info of a clustered stream counts the consumers of all servers.
+        let public = self.consumers.public_count();
+        let state = StreamState { consumers: public as u64, ..info.state };
+        let (mut shown, mut direct) = (Vec::new(), Vec::new());
+        work_counter::count((1 + consumers.len()) * STEPS_OF_A_DETAIL);
+        for &consumer in consumers {
+            let is_direct =
+                self.consumers.get(consumer).is_some_and(|c| c.consumer.config().direct);
+            let Some(mut info) = self.consumer_info(consumer, false, cx) else { continue };
+            if !wanted.config {
+                info.config = None;
+            }
+            if is_direct { direct.push(info) } else { shown.push(info) }
+        }
+        StreamDetail {
+            name,
+            created: info.created,
+            cluster: info.cluster,
+            config: wanted.config.then_some(info.config),
+            state,
+            consumer_detail: shown,
+            direct_consumer_detail: if wanted.direct_consumers { direct } else { Vec::new() },
+            mirror: info.mirror,
+            sources: info.sources,
+            stream_raft_group: String::new(),
+            consumer_raft_groups: Vec::new(),
+        }
     }
 }

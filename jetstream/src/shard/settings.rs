@@ -2,6 +2,7 @@
 
 use crate::consumer::AckFormat;
 use crate::store::file::encryption::{Cipher, EncryptionConfig};
+use crate::stream::QueueLimits;
 use crate::stream::context::BatchLimits;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -139,5 +140,15 @@ impl Settings {
         } else {
             config.with_previous_key(&keys.previous)
         })
+    }
+
+    /// The queue limits of a stream's leader: the operator's settings, or else the defaults.
+    pub(crate) fn queue_limits(&self) -> QueueLimits {
+        let usual = QueueLimits::default();
+        let or = |set: u64, usual: u64| if set == 0 { usual } else { set };
+        QueueLimits {
+            messages: or(self.max_buffered_messages, usual.messages),
+            bytes: or(self.max_buffered_bytes, usual.bytes),
+        }
     }
 }

@@ -21,14 +21,15 @@ mod store_leases;
 mod test_server;
 mod turn_budget;
 
-use super::Watcher;
 use super::*;
 use crate::api::responses::AccountLimits;
 use crate::config::StorageType;
 use crate::disk::{Disk as _, SimDisk};
+use crate::store::error::StoreError;
 use crate::util::clock::WallClock;
 use bytes::Bytes;
 use serde_json::Value;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use sublist::subject::match_literal;
 
@@ -43,8 +44,8 @@ mod transfers;
 
 /// What the engine asked for, with subscriptions by subject.
 #[derive(Default)]
-struct World {
-    subscriptions: Vec<(String, String, Target)>,
+pub(super) struct World {
+    pub subscriptions: Vec<(String, String, Target)>,
     /// Subjects that somebody else listens on.
     listeners: Vec<String>,
     sent: Vec<(String, String, Vec<u8>, Vec<u8>)>,
@@ -147,7 +148,7 @@ impl Shard {
         stream: &str,
         consumer: &str,
     ) -> Result<(), Vec<Unhealthy>> {
-        let stored = StoredStreams::list(&*self.disk, &self.settings.store_dir, account);
+        let stored = StoredStreams::list(self.disk().as_ref(), &self.settings().store_dir, account);
         self.check_assets([account, stream, consumer], &stored)
     }
 }
@@ -178,7 +179,7 @@ impl Bench {
                 asks_elsewhere: false,
                 owns_cluster_traffic: false,
             };
-            let added = bench.engine.add_account(facts, bench.now, &mut bench.world);
+            let added = bench.engine.set_account(facts, bench.now, &mut bench.world);
             added.expect("the server has room");
         }
         bench.settle();
@@ -483,7 +484,7 @@ fn promises_to_accounts_must_be_kept() {
             asks_elsewhere: false,
             owns_cluster_traffic: false,
         };
-        engine.add_account(facts, Timestamp::from_seconds(1), &mut World::default())
+        engine.set_account(facts, Timestamp::from_seconds(1), &mut World::default())
     };
     assert!(add("A").is_ok() && add("B").is_ok());
     assert!(add("C").is_err_and(|error| error.err_code == 10028));
@@ -633,7 +634,7 @@ fn answers_count_and_are_told_to_who_listens() {
     bench.world.listeners.push("$JS.EVENT.ADVISORY.>".to_owned());
     bench.create("S", "");
     bench.api("STREAM.INFO.nope", "");
-    assert_eq!(bench.engine.api_counts(), (2, 1));
+    assert_eq!(bench.engine.accounts().api_counts(), (2, 1));
     let told: Vec<&str> = bench.world.sent.iter().map(|(to, ..)| to.as_str()).collect();
     assert!(told.contains(&"$JS.EVENT.ADVISORY.STREAM.CREATED.S"));
     assert_eq!(told.iter().filter(|to| **to == "$JS.EVENT.ADVISORY.API").count(), 2);

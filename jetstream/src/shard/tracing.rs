@@ -1,10 +1,9 @@
 //! Traced messages for streams. They wait for tasks like other messages, and their traces with them.
 
-use super::assets::update::inbound;
+use super::entry::inbound;
 use super::scheduler::store_queue::Input;
-use super::{Host, Incoming, Shard, StreamEntry, StreamId, Target};
+use super::{Incoming, ShardContext, StreamEntry};
 use crate::stream::{Origin, Traced};
-use crate::util::time::Timestamp;
 
 /// The header that asks for traces, and its value where a message is not traced any further.
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
@@ -46,52 +45,43 @@ impl StreamEntry {
             trace.report(&self.name, &traced);
         }
     }
-}
 
-impl Shard {
-    /// Like [`Shard::received`], for a traced message. Only streams handle those.
-    pub fn received_traced(
+    /// Handles a traced message whose turn it is.
+    pub(super) fn publish_traced(
         &mut self,
-        target: Target,
+        message: Incoming,
+        trace: Box<Trace>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        if self.prefetches_for(&message, cx) {
+            return self.queue_first(Input::Traced { stream: self.id, message, trace }, cx);
+        }
+        self.stream.start_traced(inbound(message, Origin::Client), trace.only, cx.now);
+        self.trace = Some(trace);
+        self.end_trace();
+        if let Some(job) = self.stream.awaited() {
+            return self.spawn_commit(job, cx);
+        }
+        self.mark_dirty(cx);
+        self.pump_stream(cx);
+    }
+
+    /// Handles a traced message, or queues it behind the input that waits.
+    pub(super) fn receive_traced(
+        &mut self,
         mut message: Incoming,
         trace: Box<Trace>,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) {
-        self.debug_check();
-        let (Target::Publish(id), None) = (target, &self.failed) else { return };
         if !trace.only {
             // Deliveries of the stored message are not part of this trace.
             let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
             message.header = parser::headers::set_unique(&message.header, key, disabled).into();
         }
-        if self.queued_stream(target, "", &message.subject).is_some() {
-            self.queue_last(id, Input::Traced { stream: id, message, trace });
+        if self.store_queue.is_some() {
+            self.queue_last(Input::Traced { stream: self.id, message, trace }, cx);
         } else {
-            self.publish_traced(id, message, trace, now, out);
+            self.publish_traced(message, trace, cx);
         }
-    }
-
-    /// Handles a traced message whose turn it is.
-    pub(super) fn publish_traced(
-        &mut self,
-        id: StreamId,
-        message: Incoming,
-        trace: Box<Trace>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        if self.prefetches_for(id, &message) {
-            return self.queue_first(id, Input::Traced { stream: id, message, trace });
-        }
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        entry.stream.start_traced(inbound(message, Origin::Client), trace.only, now);
-        entry.trace = Some(trace);
-        entry.end_trace();
-        if let Some(job) = entry.stream.awaited() {
-            return self.spawn_commit(id, job);
-        }
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
     }
 }

@@ -39,7 +39,9 @@ impl AccountChanges {
     fn apply(&self, engine: &mut ServerShard, now: Timestamp, out: &mut dyn Host) {
         for (position, (facts, verdict)) in self.accounts.iter().enumerate() {
             let is_admitted = *verdict.get_or_init(|| {
-                let Err(error) = engine.engine_mut().admit_account(facts) else { return true };
+                let Err(error) = engine.engine_mut().admit_account(facts, now, out) else {
+                    return true;
+                };
                 let name = &facts.name;
                 let text = format!("Error configuring jetstream for account [{name}]: {error}");
                 out.log(Level::Error, &text);
@@ -77,7 +79,8 @@ impl Handle {
     /// Tells all shards that only these accounts are left.
     pub(super) fn keep_accounts(&self, names: Vec<String>) {
         self.order(move |handle| {
-            let known = handle.on_shard(0, |engine, _, _| engine.engine().account_names());
+            let known =
+                handle.on_shard(0, |engine, _, _| engine.engine().accounts().account_names());
             let kept: BTreeSet<String> = names.into_iter().collect();
             for name in known.iter().flatten().filter(|name| !kept.contains(*name)) {
                 handle.unload_account(name);
@@ -152,7 +155,8 @@ impl Handle {
 
     /// Stops the streams of an account, closes their files, and removes it. `None` if JetStream stops.
     fn unload_account(&self, name: &str) -> Option<()> {
-        let spread = self.on_shard(0, |engine, _, _| engine.engine().parallel_for())?;
+        let spread =
+            self.on_shard(0, |engine, _, _| engine.engine().files().parallel_for().clone())?;
         // The first shard holds the account's subscription to the API. It goes first, so that requests stop early.
         for shard in 0..self.shards.len() {
             let mut warnings: Vec<String> = Vec::new();

@@ -253,11 +253,12 @@ pub(super) fn start(
 /// Brings back what is stored, account by account.
 fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String> {
     if let Some(first) = workers.first_mut() {
-        first.drive(|engine, _, out| engine.engine().remove_hidden(out));
+        first.drive(|engine, _, out| engine.engine().files().remove_hidden(out));
     }
     for account in accounts(server, &server.options()) {
         if let Some(first) = workers.first_mut() {
-            let admitted = first.drive(|engine, _, _| engine.engine_mut().admit_account(&account));
+            let admitted = first
+                .drive(|engine, time, out| engine.engine_mut().admit_account(&account, time, out));
             admitted.map_err(|error| error.to_string())?;
         }
         for worker in &mut *workers {
@@ -616,7 +617,7 @@ impl Worker {
             self.handle.publish_accounts(self.shard, accounts);
         }
         let Counts { api_total, api_errors } = &self.handle.shards[self.shard].counts;
-        let (total, errors) = self.engine.engine().api_counts();
+        let (total, errors) = self.engine.engine().accounts().api_counts();
         api_total.store(total, Ordering::Relaxed);
         api_errors.store(errors, Ordering::Relaxed);
         if self.handle.is_enabled()

@@ -10,11 +10,10 @@ use crate::raft::types::PeerId;
 use crate::shard::api::router::Request;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::level;
 use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
 use jetstream::api::responses::{EmptyBody, Initiated, Success};
-use jetstream::api::shapes;
 use jetstream::api::subjects::PREFIX;
+use jetstream::api::{level, shapes};
 use jetstream::shard::{Incoming, Level};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -203,7 +202,7 @@ impl ClusterState {
 
     fn check_account(&self, account: &str, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
         let has_streams = self.meta.planned().streams(account).next().is_some();
-        if has_streams || cx.engine.is_enabled(account) {
+        if has_streams || cx.engine.accounts().is_enabled(account) {
             return Ok(());
         }
         Err(ErrorKind::NoAccount.into())
@@ -246,7 +245,7 @@ impl ClusterState {
         let (streams, consumers) = self.meta.planned().counts(account);
         let text = format!(
             "Purge request for account {account} (streams: {streams}, consumer: {consumers}, hasAccount: {})",
-            cx.engine.is_enabled(account)
+            cx.engine.accounts().is_enabled(account)
         );
         cx.out.log(Level::Info, &text);
         let streams = self.meta.planned().streams(account).map(|found| found.assignment.clone());

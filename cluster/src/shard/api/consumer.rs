@@ -47,10 +47,11 @@ impl ClusterState {
         if body.config.is_internal() {
             check_identity(&parent, request)?;
         }
-        let (name, config) = match cx.engine.plan_consumer(self.meta.planned(), account, body)? {
-            PlannedConsumer::There(name) => (name, None),
-            PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
-        };
+        let (name, config) =
+            match cx.services().plan_consumer(self.meta.planned(), account, body)? {
+                PlannedConsumer::There(name) => (name, None),
+                PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
+            };
         let assignment = match (self.planned_consumer(account, stream, &name), config) {
             (Ok(old), config) => {
                 self.check_available(&asset(account, stream, Some(&name)))?;

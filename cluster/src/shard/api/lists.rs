@@ -16,7 +16,7 @@ use jetstream::api::responses::{
     StreamNames,
 };
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing};
+use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing, StreamEntry};
 use jetstream::types::StreamState;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
@@ -312,10 +312,10 @@ impl ClusterState {
         self.show_asset(asset, None, cx);
         let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
         match &asset.consumer {
-            None => cx.engine.listed_stream(stream, cx.now),
+            None => cx.with_stream(stream, StreamEntry::listed_stream)?,
             Some(name) => {
                 let id = cx.engine.hosted_consumer(stream, name)?;
-                cx.engine.listed_consumer(id, cx.now, cx.out)
+                cx.with_stream(id, |it, cx| it.listed_consumer(id, cx))?
             }
         }
     }
@@ -402,7 +402,7 @@ impl ClusterState {
             is_error: false,
             requester: &RequestInfo(&client),
         };
-        cx.engine.record_response(&replied, cx.now, cx.out);
+        cx.services().record_response(&replied);
     }
 }
 

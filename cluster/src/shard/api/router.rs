@@ -28,7 +28,8 @@ use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
 use jetstream::config::RetentionPolicy;
 use jetstream::headers;
 use jetstream::shard::{
-    ClientId, CompletedRequest, ConsumerId, Incoming, Level, Outgoing, Requester as Sender, Target,
+    ClientId, CompletedRequest, ConsumerEntry, ConsumerId, Incoming, Level, Outgoing,
+    Requester as Sender, Target,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -112,7 +113,7 @@ impl<'a> Request<'a> {
     }
 
     fn admission(&self, cx: &ClusterContext<'_>) -> Admission {
-        Admission { is_enabled: cx.engine.is_enabled(&self.account), is_clustered: true }
+        Admission { is_enabled: cx.engine.accounts().is_enabled(&self.account), is_clustered: true }
     }
 
     fn with_body<T>(
@@ -393,7 +394,7 @@ impl ClusterState {
         let account = &request.account;
         if may_wait
             && self.meta.leads.is_some()
-            && !cx.engine.is_enabled(account)
+            && !cx.engine.accounts().is_enabled(account)
             && cx.out.load_account(account)
         {
             let awaited = Awaited::Account(account.clone());
@@ -497,7 +498,7 @@ impl ClusterState {
     pub(crate) fn serve_waiting_requests(&mut self, cx: &mut ClusterContext<'_>) {
         for request in std::mem::take(&mut self.control.requests) {
             let is_there = match &request.awaited {
-                Awaited::Account(account) => cx.engine.is_enabled(account),
+                Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
                 Awaited::Applied(index) => {
                     self.groups.raft(self.meta.id).is_none_or(|raft| raft.progress().1 >= *index)
                 }
@@ -532,7 +533,8 @@ impl ClusterState {
             return self.refuse(&call, request, ErrorKind::ClusterNotAvail.into(), cx);
         };
         let has_state = |consumer: ConsumerId| {
-            !self.groups_of.contains_key(&consumer.into()) || cx.engine.knows_consumer(consumer)
+            !self.groups_of.contains_key(&consumer.into())
+                || cx.engine.consumer(consumer).is_some_and(ConsumerEntry::has_start)
         };
         let assigned = self.meta.assignments().stream(&stream.account, &stream.stream);
         let mut wanted: Vec<_> =
@@ -544,7 +546,9 @@ impl ClusterState {
         });
         match remote.collect(&wanted, &self.settings.system_account, cx.time, cx.out) {
             Ok(consumers) => {
-                cx.engine.set_remote_consumers(id, consumers);
+                if let Some(entry) = cx.engine.entry_mut(id) {
+                    entry.set_remote_consumers(consumers);
+                }
                 self.pass_on(request, cx);
             }
             Err(_) if cx.time < until && self.control.requests.len() < MAX_WAITING => {
@@ -647,7 +651,7 @@ impl ClusterState {
             // The asset may still have a leader, whose reply must arrive first.
             let error = ErrorKind::ClusterNotAvail.into();
             let json = command::error_response(call, call.response_type(), error);
-            cx.engine.reply_later(&request.message.reply, json, cx.now);
+            cx.services().reply_later(&request.message.reply, json);
         }
     }
 
@@ -696,7 +700,8 @@ impl ClusterState {
                 self.pass_on(request, cx);
             }
             Call::Stream { call: StreamCall::Snapshot, .. } => {
-                cx.engine.set_old_peers(self.meta_members().iter().any(|peer| self.is_old(*peer)));
+                cx.services()
+                    .set_old_peers(self.meta_members().iter().any(|peer| self.is_old(*peer)));
                 // The engine reports what is wrong with a request.
                 if matches!(request.parse(call, cx), Ok(Command::Snapshot(Ok(it))) if !it.no_consumers)
                 {
@@ -720,7 +725,7 @@ impl ClusterState {
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let info = cx.engine.account_info_of(self.meta.assignments(), &request.account);
+        let info = cx.engine.accounts().account_info_of(self.meta.assignments(), &request.account);
         let mut info = info.ok_or(ErrorKind::NotEnabledForAccount)?;
         if !info.tiers.is_empty() {
             // A consumer counts in the tier of its own replicas.
@@ -798,7 +803,7 @@ impl ClusterState {
             is_error,
             requester: &RequestInfo(&request.info),
         };
-        cx.engine.record_response(&replied, cx.now, cx.out);
+        cx.services().record_response(&replied);
     }
 
     /// Counts the response to a request that went through a log, and publishes its audit advisory. The log does not
@@ -814,7 +819,7 @@ impl ClusterState {
         let (account, requester) = (client.owner(), &RequestInfo(&info));
         let replied =
             CompletedRequest { account, subject, request: b"", response, is_error, requester };
-        cx.engine.record_response(&replied, cx.now, cx.out);
+        cx.services().record_response(&replied);
     }
 
     /// Audits the deletion of a stream or consumer that a client has asked for, once the meta group has committed it.

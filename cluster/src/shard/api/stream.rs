@@ -43,7 +43,7 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         let (catalogue, account) = (self.meta.planned(), &request.account);
-        let assignment = match cx.engine.plan_stream(catalogue, account, &config, pedantic)? {
+        let assignment = match cx.services().plan_stream(catalogue, account, &config, pedantic)? {
             Planned::There(_) => {
                 self.check_available(&asset(account, stream, None))?;
                 (*self.planned_stream(account, stream)?).clone()
@@ -86,7 +86,8 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         let (catalogue, account) = (self.meta.planned(), &request.account);
-        let config = cx.engine.plan_stream_update(catalogue, account, stream, &config, pedantic)?;
+        let config =
+            cx.services().plan_stream_update(catalogue, account, stream, &config, pedantic)?;
         let old = self.planned_stream(account, stream)?;
         self.reconfigure_stream(&old, config, None, request, cx)
     }

@@ -15,7 +15,9 @@ use crate::shard::control::asset;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
-use jetstream::shard::{AssetId, ConsumerId, GroupId, Level, ReplyTo, StreamId};
+use jetstream::shard::{
+    AssetId, ConsumerEntry, ConsumerId, GroupId, Level, ReplyTo, StreamEntry, StreamId,
+};
 use jetstream::store::error::StoreResult;
 use jetstream::stream::Stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -130,7 +132,7 @@ impl ClusterState {
     /// Carries out a bounded number of queued changes.
     pub(crate) fn host_queued(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some((stream, consumers)) = self.control.changes.reopening.pop_front()
-            && cx.engine.is_starting(stream)
+            && cx.engine.entry(stream).is_some_and(StreamEntry::is_starting)
         {
             self.meta.is_starting = true;
             self.reopen_consumers(stream, consumers, cx);
@@ -149,9 +151,9 @@ impl ClusterState {
                 self.control.changes.has_synced = self.thaw(&stream, cx);
                 self.follow(&change, origin, cx);
                 (self.meta.is_starting, self.control.changes.has_synced) = (false, false);
-                cx.engine.close_opened(&stream.account, &stream.stream);
+                cx.engine.close_opened(&stream.account, &stream.stream, cx.now, cx.out);
                 if self.control.changes.is_unfinished
-                    || cx.engine.is_opening(&stream.account, &stream.stream)
+                    || cx.engine.openings().is_opening(&stream.account, &stream.stream)
                 {
                     // The change is carried out again soon, and not before the store is open or closed.
                     self.control.changes.block(stream, change, origin, cx.time);
@@ -193,13 +195,16 @@ impl ClusterState {
                     cx.engine.hosted_consumer(id, &consumer.name).map(AssetId::from)
                 }
             };
-            return !cx.engine.can_apply(id) || changed.is_some_and(|id| cx.engine.is_saving(id));
+            return !cx.engine.can_apply(id)
+                || changed.is_some_and(|id| {
+                    cx.engine.entry(id).is_some_and(|entry| entry.is_saving(id))
+                });
         }
-        if cx.engine.is_opening(&stream.account, &stream.stream) {
+        if cx.engine.openings().is_opening(&stream.account, &stream.stream) {
             return true;
         }
         matches!(change, Change::Stream(new, _) if new.group.has(self.own))
-            && !cx.engine.is_enabled(&stream.account)
+            && !cx.engine.accounts().is_enabled(&stream.account)
             && !self.control.changes.missing_accounts.contains_key(&stream.account)
             && cx.time < since + ACCOUNT_WAIT
             // The claims take effect shortly before the engine learns of them.
@@ -219,7 +224,9 @@ impl ClusterState {
         match self.control.changes.blocked.remove(&stream) {
             Some(blocked) => self.unblock(stream, blocked, cx),
             // A reset of the meta state has dropped the change.
-            None if !self.control.changes.has_queued() => cx.engine.close_opened(account, name),
+            None if !self.control.changes.has_queued() => {
+                cx.engine.close_opened(account, name, cx.now, cx.out)
+            }
             None => {}
         }
     }
@@ -230,7 +237,7 @@ impl ClusterState {
             self.control.changes.blocked.insert(stream, blocked);
             return;
         }
-        if !cx.engine.is_enabled(&stream.account) {
+        if !cx.engine.accounts().is_enabled(&stream.account) {
             self.control.changes.missing_accounts.insert(stream.account, cx.time + ACCOUNT_RETRY);
         }
         for change in blocked.changes.into_iter().rev() {
@@ -260,12 +267,12 @@ impl ClusterState {
         for account in gone {
             self.control.changes.accounts.remove(&account);
             while self.leave_account_groups(&account, cx) {}
-            if !cx.engine.is_enabled(&account) {
+            if !cx.engine.accounts().is_enabled(&account) {
                 self.control.changes.missing_accounts.insert(account, cx.time + ACCOUNT_RETRY);
             }
         }
         for (account, mut retry) in std::mem::take(&mut self.control.changes.missing_accounts) {
-            if cx.engine.is_enabled(&account) {
+            if cx.engine.accounts().is_enabled(&account) {
                 self.requeue(&account, None);
             } else if self.meta.assignments().streams(&account).next().is_some() {
                 if retry <= cx.time {
@@ -297,7 +304,7 @@ impl ClusterState {
             // A restore that has failed must not come back as an empty stream.
             let assigned = self.meta.assignments().stream(&account, &stream);
             if assigned.is_some_and(|found| found.assignment.restore_state.is_none())
-                && cx.engine.is_enabled(&account)
+                && cx.engine.accounts().is_enabled(&account)
             {
                 self.requeue(&account, Some(&stream));
             }
@@ -330,7 +337,12 @@ impl ClusterState {
         let earlier = self.control.changes.deferred.get_mut(&stream).and_then(|it| it.remove(name));
         if matches!(change, Change::NoConsumer(..)) || !consumer.group.has(self.own) {
             if earlier.is_some() {
-                cx.engine.remove_stored_consumer(&stream.account, &stream.stream, name, cx.out);
+                cx.engine.files().remove_stored_consumer(
+                    &stream.account,
+                    &stream.stream,
+                    name,
+                    cx.out,
+                );
             }
             return false;
         }
@@ -346,7 +358,7 @@ impl ClusterState {
         let is_ordered = consumer.consumer.config.max_ack_pending_per_subject().is_some();
         let can_resume = (replica.replica_status().is_consistent && !is_ordered)
             || replica.removes_acknowledged();
-        let stored = || cx.engine.stored_consumer(&stream.account, &stream.stream, name);
+        let stored = || cx.engine.files().stored_consumer(&stream.account, &stream.stream, name);
         if replica.replica_status().is_current || (can_resume && stored().is_some()) {
             return false;
         }
@@ -370,7 +382,9 @@ impl ClusterState {
                 self.follow_stream(new, old.as_deref(), origin, cx);
                 let (account, name) = (new.account(), new.name());
                 let Some(failure) = failure else { return };
-                if cx.engine.is_opening(account, name) || self.control.changes.is_unfinished {
+                if cx.engine.openings().is_opening(account, name)
+                    || self.control.changes.is_unfinished
+                {
                     self.control.failures.insert(asset(account, name, None), failure);
                 } else if cx.engine.hosted(account, name).is_some() {
                     // Its consumers were skipped while it did not run.
@@ -420,8 +434,15 @@ impl ClusterState {
         }
         let is_replica =
             new.group.is_replicated() || self.unreplayed_log(&stream, &new.group, cx).is_some();
-        if cx.engine.is_enabled(account)
-            && cx.engine.open_ahead(account, &new.running_config(), new.created, is_replica, cx.now)
+        if cx.engine.accounts().is_enabled(account)
+            && cx.engine.open_ahead(
+                account,
+                &new.running_config(),
+                new.created,
+                is_replica,
+                cx.now,
+                cx.out,
+            )
         {
             return;
         }
@@ -464,24 +485,21 @@ impl ClusterState {
                 {
                     replica.progress.is_updated |= is_update;
                 }
-                if !cx.engine.change_hosted_stream(
-                    id,
-                    config,
-                    group.is_replicated(),
-                    cx.now,
-                    cx.out,
-                )? {
+                let is_replica = group.is_replicated();
+                let changed =
+                    cx.with_stream(id, |it, cx| it.change_hosted_stream(config, is_replica, cx));
+                if !changed.ok_or(ErrorKind::StreamNotFound)?? {
                     return Ok(None);
                 }
                 id
             }
-            None if !cx.engine.is_enabled(account) => {
+            None if !cx.engine.accounts().is_enabled(account) => {
                 return Err(ErrorKind::NotEnabledForAccount.into());
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
                 if is_replica
-                    && !cx.engine.is_created_ahead(account, new.name())
+                    && !cx.engine.openings().is_created_ahead(account, new.name())
                     && Self::set_aside_unsynced(account, new.name(), cx)
                 {
                     return Ok(None);
@@ -504,7 +522,7 @@ impl ClusterState {
             // The log is about to be deleted.
             let synced = cx.engine.replica(id).map(Stream::sync).transpose();
             synced.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
-            cx.engine.release_replica(id, cx.now, cx.out);
+            cx.with_stream(id, StreamEntry::release_replica);
         }
         let has_left = self.leave_replaced_group(id.into(), group, cx);
         if has_left || self.keeps_log(group) {
@@ -513,16 +531,16 @@ impl ClusterState {
         if !self.groups_of.contains_key(&id.into()) {
             // A replica may have led the group that it has left.
             if cx.engine.stream(id).is_some_and(Stream::is_replicated) {
-                cx.engine.lead_stream(id, false, cx.now, cx.out);
+                cx.with_stream(id, |it, cx| it.lead_stream(false, cx));
             }
             if has_left {
-                cx.engine.restart_replica(id, cx.now);
+                cx.with_stream(id, StreamEntry::restart_replica);
             }
         }
         if self.groups_of.contains_key(&id.into()) {
             self.follow_group(id, new, cx);
         } else if group.is_replicated() {
-            if cx.engine.spawn_replicate(id) {
+            if cx.with_stream(id, StreamEntry::spawn_replicate).unwrap_or(false) {
                 return Ok(None);
             }
             self.join_group(id, new, cx);
@@ -539,14 +557,14 @@ impl ClusterState {
         mut consumers: VecDeque<Change>,
         cx: &mut ClusterContext<'_>,
     ) {
-        cx.engine.suspend_hosted_stream(stream);
+        cx.with_stream(stream, StreamEntry::suspend_hosted_stream);
         for change in consumers.drain(..consumers.len().min(CHANGES_PER_TURN)) {
             if let Change::Consumer(consumer, _) = change {
                 self.follow_consumer(&consumer, None, Origin::Unconfirmed, cx);
             }
         }
         if consumers.is_empty() {
-            cx.engine.begin_hosted_stream(stream, cx.now, cx.out);
+            cx.with_stream(stream, StreamEntry::begin_stream);
         } else {
             self.control.changes.reopening.push_back((stream, consumers));
         }
@@ -569,7 +587,10 @@ impl ClusterState {
         let file = ScaleDownMarker::of(&asset(new.account(), new.name(), None), cx.engine);
         let is_needed = !new.group.is_replicated()
             || ((keeps_log || replica.group != new.group.name) && file.read().is_some());
-        replica.progress.is_frozen = is_needed && cx.engine.spawn_sync(id, move || file.clear());
+        replica.progress.is_frozen = is_needed
+            && cx
+                .with_stream(id, |it, cx| it.spawn_sync(move || file.clear(), cx))
+                .unwrap_or(false);
         replica.progress.is_frozen
     }
 
@@ -647,7 +668,8 @@ impl ClusterState {
             file.clear();
             Ok(())
         };
-        let is_saved = cx.engine.convert_consumer(id, false, clear, cx.now, cx.out)?;
+        let is_saved =
+            cx.try_with_stream(id, |it, cx| it.convert_consumer(id, false, clear, cx))?;
         if is_saved {
             let dir = self.group_dir(&log, cx);
             self.groups.remove_dir(cx.engine.disk().clone(), dir);
@@ -776,7 +798,7 @@ impl ClusterState {
             self.control.changes.is_unfinished = true;
             return false;
         }
-        !cx.engine.is_opening(&stream.account, &stream.stream)
+        !cx.engine.openings().is_opening(&stream.account, &stream.stream)
     }
 
     /// Whether a stream's files match this assignment, which then cannot be badly out of date.
@@ -829,7 +851,7 @@ impl ClusterState {
             return;
         }
         if self.meta.assignments().is_recovering() {
-            let stored = cx.engine.stored_consumer(new.account(), &new.stream, &new.name);
+            let stored = cx.engine.files().stored_consumer(new.account(), &new.stream, &new.name);
             if stored
                 .is_some_and(|stored| stored.created.to_timestamp() > new.created.to_timestamp())
             {
@@ -840,7 +862,7 @@ impl ClusterState {
             return self.remove_local_consumer(&consumer, None, cx);
         }
         let running = cx.engine.hosted_consumer(stream, &new.name);
-        let created = running.and_then(|id| cx.engine.consumer_created(id));
+        let created = running.and_then(|id| cx.engine.consumer(id).map(ConsumerEntry::created));
         if created.is_some_and(|created| created != new.created.to_timestamp()) {
             self.remove_local_consumer(&consumer, None, cx);
         }
@@ -866,7 +888,7 @@ impl ClusterState {
         if let Some(group) = self.unreplayed_log(&consumer, &new.group, cx) {
             return self.host_consumer(stream, &ConsumerAssignment { group, ..new.clone() }, cx);
         }
-        let (group, now) = (&new.group, cx.now);
+        let group = &new.group;
         let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
         let was_running = cx.engine.hosted_consumer(stream, &new.name).is_some();
         let initial = new.initial_state().unwrap_or_else(|error| {
@@ -875,16 +897,11 @@ impl ClusterState {
             cx.out.log(Level::Warn, &text);
             None
         });
-        let id = cx.engine.host_consumer(
-            stream,
-            &new.name,
-            config,
-            new.created,
-            is_replica,
-            initial,
-            now,
-            cx.out,
-        )?;
+        let id = cx
+            .with_stream(stream, |it, cx| {
+                it.host_consumer(&new.name, config, new.created, is_replica, initial, cx)
+            })
+            .ok_or(ErrorKind::StreamNotFound)??;
         let Some(id) = id else { return Ok(None) };
         let retired =
             self.retire_consumer_log(id, ScaleDownMarker::of(&consumer, cx.engine), group, cx);
@@ -894,7 +911,8 @@ impl ClusterState {
         self.leave_replaced_group(id.into(), group, cx);
         let has_group = self.groups_of.contains_key(&id.into());
         if !has_group {
-            let converted = cx.engine.convert_consumer(id, is_replica, || Ok(()), now, cx.out);
+            let converted =
+                cx.try_with_stream(id, |it, cx| it.convert_consumer(id, is_replica, || Ok(()), cx));
             if !converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
                 return Ok(None);
             }
@@ -906,7 +924,11 @@ impl ClusterState {
             }
         }
         // The reply shows the count. A replica's waits in `send_replies`.
-        Ok(Some(id).filter(|id| is_replica || !was_running || !cx.engine.is_counting(*id)))
+        Ok(Some(id).filter(|id| {
+            is_replica
+                || !was_running
+                || !cx.engine.consumer(*id).is_some_and(ConsumerEntry::is_counting)
+        }))
     }
 
     fn follow_consumer_removal(
@@ -925,7 +947,12 @@ impl ClusterState {
         self.remove_local_consumer(&consumer, reply, cx);
         if is_offline {
             // This consumer may have been the only reason that its stream was offline.
-            cx.engine.remove_stored_consumer(gone.account(), &gone.stream, &gone.name, cx.out);
+            cx.engine.files().remove_stored_consumer(
+                gone.account(),
+                &gone.stream,
+                &gone.name,
+                cx.out,
+            );
             self.requeue(gone.account(), Some(&gone.stream));
         }
     }

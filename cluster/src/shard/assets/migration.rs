@@ -318,12 +318,16 @@ impl ClusterState {
         }
         let (file, log) = (ScaleDownMarker::of(asset, cx.engine), group.group.clone());
         let has_task = match group.local {
-            AssetId::Consumer(consumer) => {
-                cx.engine.save_consumer(consumer, id, move || file.write(&log), cx.now)
-            }
-            AssetId::Stream(stream) => {
-                cx.engine.write_for_stream(stream, id, move || file.write(&log).is_ok())
-            }
+            AssetId::Consumer(consumer) => cx
+                .with_stream(consumer, |it, cx| {
+                    it.save_consumer(consumer, id, move || file.write(&log), cx)
+                })
+                .unwrap_or(false),
+            AssetId::Stream(stream) => cx
+                .with_stream(stream, |it, cx| {
+                    it.write_for_stream(id, move || file.write(&log).is_ok(), cx)
+                })
+                .unwrap_or(false),
         };
         if has_task {
             migration.preparation = Preparation::Running;
@@ -478,7 +482,11 @@ impl ClusterState {
             let mut is_complete = |replica: &StreamReplica| {
                 replica.failure.is_none()
                     && replica.progress.current_at.is_some()
-                    && cx.engine.sync_through(replica.stream, replica.progress.fetched, cx.out)
+                    && cx
+                        .with_stream(replica.stream, |it, cx| {
+                            it.sync_through(replica.progress.fetched, cx)
+                        })
+                        .unwrap_or(false)
             };
             let applied = id
                 .filter(|id| self.stream_replicas.get(id).is_some_and(&mut is_complete))

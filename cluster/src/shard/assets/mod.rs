@@ -18,7 +18,9 @@ use crate::shard::api::router::RequestInfo;
 use crate::shard::groups::GroupEvent;
 use crate::shard::{ClusterContext, ClusterState};
 use assignments::Files;
-use jetstream::shard::{Announcement, AssetId, ConsumerId, GroupId, Level, ReplyTo, Shard};
+use jetstream::shard::{
+    Announcement, AssetId, ConsumerEntry, ConsumerId, GroupId, Level, ReplyTo, Shard, StreamEntry,
+};
 use jetstream::stream::Stream;
 use jetstream::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -284,14 +286,16 @@ impl ClusterState {
                 AssetId::Stream(stream) => {
                     if group.replies.iter().any(|reply| reply.announcement == Announcement::Updated)
                     {
-                        cx.engine.propose_limits(stream);
+                        cx.with_stream(stream, StreamEntry::propose_limits);
                     }
                     cx.engine.stream(stream).is_some_and(Stream::has_limits_in_flight)
                 }
                 AssetId::Consumer(consumer) => {
                     let replica = self.consumers.get(&id);
-                    replica.is_some_and(|it| !it.delivers || !cx.engine.knows_consumer(consumer))
-                        || cx.engine.is_counting(consumer)
+                    replica.is_some_and(|it| {
+                        !it.delivers
+                            || !cx.engine.consumer(consumer).is_some_and(ConsumerEntry::has_start)
+                    }) || cx.engine.consumer(consumer).is_some_and(ConsumerEntry::is_counting)
                 }
             };
             if waits {
@@ -316,7 +320,10 @@ impl ClusterState {
         };
         if group.is_left_to_leader
             && self.groups.raft(id).is_some_and(other_has_committed)
-            && group.local.consumer().is_none_or(|it| engine.knows_consumer(it))
+            && group
+                .local
+                .consumer()
+                .is_none_or(|it| engine.consumer(it).is_some_and(ConsumerEntry::has_start))
         {
             (group.replies, group.is_left_to_leader) = (Vec::new(), false);
         }
@@ -345,7 +352,9 @@ impl ClusterState {
         let requested = ReplyTo { account: &self.settings.system_account, reply: &reply.subject };
         let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();
         let request = (reply.request_subject.as_str(), &RequestInfo(&client) as _);
-        cx.engine.announce(local, requested, reply.announcement, request, cx.now, cx.out);
+        cx.with_stream(local, |it, cx| {
+            it.announce(local, requested, reply.announcement, request, cx)
+        });
     }
 
     /// Follows the leadership of an asset's group.
@@ -408,7 +417,7 @@ impl ClusterState {
         if has_snapshot {
             return;
         }
-        if let Some(state) = cx.engine.state_of_consumer(local, cx.now) {
+        if let Some(state) = cx.engine.consumer_mut(local).and_then(|it| it.encode_state(cx.now)) {
             let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state }, cx.time);
             // If the leadership has ended already, the state is proposed with the next one.
             self.groups

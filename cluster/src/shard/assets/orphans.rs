@@ -87,14 +87,14 @@ impl ClusterState {
 
     /// The accounts and names of this shard's streams that have a directory.
     fn stored_streams(&self, cx: &ClusterContext<'_>) -> Vec<StreamKey> {
-        let mut streams = cx.engine.stored_stream_names();
+        let mut streams = cx.engine.files().stored_stream_names();
         streams.retain(|StreamKey { account, name }| self.shard.holds(account, name));
         streams
     }
 
     /// Records that the stored streams are new to the meta group, so that they are not treated as orphans.
     pub(crate) fn begin_adoption(&mut self, cx: &mut ClusterContext<'_>) {
-        if cx.engine.stored_stream_names().is_empty() {
+        if cx.engine.files().stored_stream_names().is_empty() {
             return;
         }
         let disk = cx.engine.disk();
@@ -129,7 +129,7 @@ impl ClusterState {
 
     fn check_orphans(&mut self, cx: &mut ClusterContext<'_>) {
         let mut streams: BTreeSet<StreamKey> = self.stored_streams(cx).into_iter().collect();
-        streams.extend(cx.engine.hosted_streams());
+        streams.extend(cx.engine.accounts().hosted_streams());
         self.control.orphans.check = Some(Check { streams, is_waiting: false });
         self.resume_orphan_check(cx);
     }
@@ -143,7 +143,7 @@ impl ClusterState {
             let next = (checked == 0 || !cx.out.is_turn_over()).then(|| streams.pop_first());
             let Some(StreamKey { account, name }) = next.flatten() else { break };
             let assigned = self.meta.assignments().stream(&account, &name);
-            if cx.engine.is_opening(&account, &name) {
+            if cx.engine.openings().is_opening(&account, &name) {
                 is_waiting = true;
             } else if assigned.is_some_and(|stream| stream.assignment.group.has(own)) {
                 is_waiting |= self.check_consumers(&account, &name, is_adopting, cx);
@@ -237,8 +237,8 @@ impl ClusterState {
         let mut is_waiting = false;
         for name in names {
             let is_known = self.meta.assignments().consumer(account, stream, &name).is_some();
-            let stored =
-                (adopts && !is_known).then(|| cx.engine.stored_consumer(account, stream, &name));
+            let stored = (adopts && !is_known)
+                .then(|| cx.engine.files().stored_consumer(account, stream, &name));
             if let Some(mut stored) = stored.flatten().filter(|stored| !stored.config.direct) {
                 stored.config.num_replicas = stored.config.num_replicas.min(1);
                 let (client, group) = (parent.client.clone(), self.own_group('C'));
@@ -256,7 +256,7 @@ impl ClusterState {
                 let consumer = asset(account, stream, Some(&name));
                 cx.out.log(Level::Warn, &format!("Detected orphaned {consumer}, will cleanup"));
                 self.remove_local_consumer(&consumer, None, cx);
-                cx.engine.remove_stored_consumer(account, stream, &name, cx.out);
+                cx.engine.files().remove_stored_consumer(account, stream, &name, cx.out);
             }
         }
         is_waiting
@@ -335,7 +335,7 @@ impl ClusterState {
     pub(crate) fn remove_stored_stream(gone: &StreamAssignment, cx: &mut ClusterContext<'_>) {
         let stored = cx.engine.stored_stream(gone.account(), gone.name());
         if stored.is_some_and(|stored| is_removed_by(stored.created, gone)) {
-            cx.engine.remove_stored_stream(gone.account(), gone.name(), cx.out);
+            cx.services().remove_stored_stream(gone.account(), gone.name());
         }
     }
 
@@ -392,7 +392,7 @@ impl ClusterState {
         name: &str,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let (disk, dir) = (cx.engine.disk(), cx.engine.stream_dir(account, name));
+        let (disk, dir) = (cx.engine.disk(), cx.engine.files().stream_dir(account, name));
         let has = |file| disk.exists(&dir.join(file));
         has("msgs")
             && !(has("meta.inf") && has("meta.sum"))
@@ -419,7 +419,7 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let stream = asset(account, name, None);
-        if !cx.engine.disk().exists(&cx.engine.stream_dir(account, name)) {
+        if !cx.engine.disk().exists(&cx.engine.files().stream_dir(account, name)) {
             return false;
         }
         let dir = cx.engine.settings().store_dir.join(if is_conflict {
@@ -428,7 +428,7 @@ impl ClusterState {
             ORPHANS_DIR
         });
         let to = dir.join(format!("{}.{account}.{name}", seconds(cx)));
-        let moved = cx.engine.move_stored_stream(account, name, &to);
+        let moved = cx.engine.move_stored_stream(account, name, &to, cx.now, cx.out);
         let to = to.display();
         let text = match &moved {
             Err(error) => {

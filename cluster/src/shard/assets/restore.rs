@@ -19,7 +19,7 @@ use bytes::Bytes;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Response, RestoreStarted};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Planned, RestoreId};
+use jetstream::shard::{Level, Planned, RestoreId, StreamEntry};
 use std::sync::Arc;
 
 /// How often restored consumers that have no assignment yet are proposed again.
@@ -51,7 +51,7 @@ impl ClusterState {
         // A backup of a sealed stream is restored as one.
         let sealed = std::mem::take(&mut config.sealed);
         let (Planned::New(mut planned) | Planned::There(mut planned)) =
-            cx.engine.plan_stream(catalogue, account, &config, false)?;
+            cx.services().plan_stream(catalogue, account, &config, false)?;
         planned.sealed = sealed;
         jetstream::api::level::copy_required(&config.metadata, &mut planned.metadata);
         let mut assignment = StreamAssignment {
@@ -159,7 +159,9 @@ impl ClusterState {
         }
         self.queue_changes(changes, Origin::Recovery);
         let mut consumers = Vec::new();
-        for (consumer, created, config) in cx.engine.running_consumers(id) {
+        for (consumer, created, config) in
+            cx.engine.entry(id).map(StreamEntry::running_consumers).unwrap_or_default()
+        {
             let mut group = match self.plan(|planner, _| planner.consumer_group(stream, &config)) {
                 Ok(group) => group,
                 Err(error) => {

@@ -20,8 +20,8 @@ pub(crate) struct ScaleDownMarker {
 impl ScaleDownMarker {
     pub fn of(asset: &Asset, engine: &Shard) -> ScaleDownMarker {
         let dir = match &asset.consumer {
-            Some(name) => engine.consumer_dir(&asset.account, &asset.stream, name),
-            None => engine.stream_dir(&asset.account, &asset.stream),
+            Some(name) => engine.files().consumer_dir(&asset.account, &asset.stream, name),
+            None => engine.files().stream_dir(&asset.account, &asset.stream),
         };
         ScaleDownMarker { disk: engine.disk().clone(), dir }
     }

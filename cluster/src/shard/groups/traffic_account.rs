@@ -21,7 +21,7 @@ impl ClusterState {
         };
         // A member that has not been heard from does not count: it may never come back.
         let objects = |peer| self.nodes.get(peer).is_some_and(|node| node.needs_system_account);
-        let is_owned = cx.engine.owns_cluster_traffic(owner)
+        let is_owned = cx.engine.accounts().owns_cluster_traffic(owner)
             && !self.groups.peers(id).iter().copied().filter(|peer| *peer != self.own).any(objects);
         let account = if is_owned { owner } else { &self.settings.system_account };
         let moves = self.groups.traffic_account(id) != account;

@@ -57,7 +57,7 @@ impl Hint {
         self.version += 1;
         let (version, written, disk) =
             (self.version, self.written.clone(), cx.engine.disk().clone());
-        cx.engine.spawn_write(move || {
+        cx.services().spawn_write(move || {
             let mut written = written.lock().unwrap_or_else(PoisonError::into_inner);
             if *written < version {
                 *written = version;
@@ -203,7 +203,7 @@ impl ClusterState {
     /// Stops all streams and leaves the meta group.
     fn stop_all(&mut self, logs: Files, cx: &mut ClusterContext<'_>) {
         self.command_all(move |shard, cx| {
-            for StreamKey { account, name: stream } in cx.engine.hosted_streams() {
+            for StreamKey { account, name: stream } in cx.engine.accounts().hosted_streams() {
                 while !shard.leave_stream_groups(
                     &crate::shard::control::asset(&account, &stream, None),
                     logs,

@@ -174,7 +174,7 @@ impl ClusterState {
             storage: StorageType::File,
             keys: cx.engine.settings().keys.clone(),
             metadata: Metadata::default(),
-            secrets: cx.engine.secrets().clone(),
+            secrets: cx.engine.files().secrets().clone(),
             bootstrap: Some(self.settings.first_members(self.own)),
             // An empty directory may be a new server or a lost disk.
             was_member: true,
@@ -437,7 +437,7 @@ impl ClusterState {
             self.meta.encoding = Some(applied);
             let (account, all) =
                 (self.settings.system_account.clone(), self.meta.assignments.clone());
-            cx.engine.spawn_encode(account, self.meta.id, move || all.snapshot());
+            cx.services().spawn_encode(account, self.meta.id, move || all.snapshot());
         }
     }
 

@@ -151,7 +151,7 @@ impl Check<'_> {
             };
             left = rest;
             let problems = &mut check.problems;
-            if !self.engine.is_enabled(account) {
+            if !self.engine.accounts().is_enabled(account) {
                 if problems.last().is_none_or(|last| last.account != account) {
                     let text = format!(
                         "JetStream can not lookup account {}: account missing",

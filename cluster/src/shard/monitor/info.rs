@@ -27,7 +27,9 @@ impl ClusterState {
         let local = match local {
             AssetId::Stream(id) => id,
             AssetId::Consumer(id) => {
-                cx.engine.show_consumer(id, cluster);
+                if let Some(entry) = cx.engine.consumer_mut(id) {
+                    entry.show(cluster);
+                }
                 return;
             }
         };
@@ -42,7 +44,9 @@ impl ClusterState {
             placement: config.placement.clone(),
             retention: config.retention,
         };
-        cx.engine.show_stream(local, view);
+        if let Some(entry) = cx.engine.entry_mut(local) {
+            entry.show_stream(view);
+        }
     }
 
     /// A stream and its mirrors, the nearest to the client first; nothing if it has no mirror.

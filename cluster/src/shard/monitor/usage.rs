@@ -47,7 +47,7 @@ impl Usage {
     pub fn forget_peer(&mut self, peer: PeerId, engine: &mut Shard) {
         for (account, peers) in &mut self.remote {
             if peers.remove(&peer).is_some() {
-                engine.set_remote_usage(account, peers.values());
+                engine.accounts().set_remote_usage(account, peers.values());
             }
         }
     }
@@ -61,7 +61,7 @@ impl ClusterState {
             usage.repeat_at = cx.time + REPEAT;
         }
         for (account, local) in
-            cx.engine.local_usage(|account| usage.published.contains_key(account))
+            cx.engine.accounts().local_usage(|account| usage.published.contains_key(account))
         {
             if repeats || usage.published.get(account) != Some(&local) {
                 cx.out.send_system(&format!("{PREFIX}{account}.{}", self.own), &encode(&local));
@@ -82,10 +82,10 @@ impl ClusterState {
         let Some(usage) = decode(payload) else {
             return cx.out.log(Level::Warn, "Received corrupt remote usage update");
         };
-        if cx.engine.is_enabled(account) && self.meta_members().contains(&peer) {
+        if cx.engine.accounts().is_enabled(account) && self.meta_members().contains(&peer) {
             let peers = self.control.usage.remote.entry(account.to_owned()).or_default();
             peers.insert(peer, usage);
-            cx.engine.set_remote_usage(account, peers.values());
+            cx.engine.accounts().set_remote_usage(account, peers.values());
         }
     }
 }

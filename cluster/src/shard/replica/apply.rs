@@ -11,10 +11,10 @@ use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::shard::{ClusterContext, ClusterState, is_over_after};
 use bytes::Bytes;
-use jetstream::api::error::ApiError;
+use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{GroupId, Level, Shard, StreamId};
+use jetstream::shard::{GroupId, Level, Shard, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::StoreError;
@@ -93,7 +93,9 @@ pub(crate) fn awaits_blocks(
 ) -> bool {
     let ReplicatedMessage { subject, header, payload, .. } = message;
     let access = cx.engine.stream(stream).and_then(|to| to.access_of(subject, header, payload));
-    access.is_some_and(|access| cx.engine.awaits_prefetch(stream, access, cx.now, cx.out))
+    access.is_some_and(|access| {
+        cx.with_stream(stream, |it, cx| it.awaits_prefetch(access, cx)).unwrap_or(false)
+    })
 }
 
 impl ClusterState {
@@ -215,13 +217,16 @@ impl ClusterState {
         let Some(local) = self.stream_replicas.get_mut(&id) else { return };
         let (stream, progress) = (local.stream, &mut local.progress);
         if let Some(state) = progress.snapshot.take() {
-            let Some(followed) = cx.engine.follow_snapshot(stream, &state, cx.now) else {
+            let Some(followed) = cx
+                .with_stream(stream, |it, cx| it.follow_snapshot(&state, cx))
+                .unwrap_or(Some(Err(StoreError::Closed)))
+            else {
                 progress.snapshot = Some(state);
                 return;
             };
             let Some(replica) = cx.engine.replica(stream) else { return };
             let lacks_messages = replica.last_sequence() < state.last;
-            cx.engine.end_applying(stream, cx.now, cx.out);
+            cx.with_stream(stream, StreamEntry::end_applying);
             match followed {
                 Ok(()) if lacks_messages => self.start_catch_up(id, state.last, cx),
                 Ok(()) => {}
@@ -269,7 +274,7 @@ impl ClusterState {
                 Step::Stalled => Some(at),
             }
         });
-        cx.engine.end_applying(stream, cx.now, cx.out);
+        cx.with_stream(stream, StreamEntry::end_applying);
         if let Some(replica) = self.stream_replicas.get_mut(&id) {
             let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
             replica.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
@@ -324,7 +329,9 @@ impl ClusterState {
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
-                let removed = cx.engine.remove_committed(stream, sequence, erase, now, cx.out);
+                let removed = cx
+                    .with_stream(stream, |it, cx| it.remove_committed(sequence, erase, cx))
+                    .unwrap_or_else(|| Ok(Some(Err(ErrorKind::StreamNotFound.into()))));
                 // A task has the store, and the entry finds its result when it is applied again.
                 let Some(removed) = removed.transpose() else { return Step::Stalled };
                 removed.map(|removed| {
@@ -373,7 +380,9 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) {
         let Some(replica) = self.stream_replicas.get(&id) else { return };
-        if let Err(error) = cx.engine.enforce_limits(replica.stream, limits, cx.now, cx.out) {
+        if let Err(error) =
+            cx.with_stream(replica.stream, |it, cx| it.enforce_limits(limits, cx)).unwrap_or(Ok(()))
+        {
             self.store_failed(id, &error, cx);
         }
     }
@@ -385,7 +394,7 @@ impl ClusterState {
         marker: Marker,
         cx: &mut ClusterContext<'_>,
     ) -> Step {
-        cx.engine.end_applying(stream, cx.now, cx.out);
+        cx.with_stream(stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(stream) {
             return Step::Stalled;
         }
@@ -416,7 +425,7 @@ impl ClusterState {
                     return Step::Done;
                 }
                 let work = local.progress.digest.begin(part, from, since, cx.now);
-                cx.engine.read_in_task(stream, work);
+                cx.with_stream(stream, |it, cx| it.read_in_task(work, cx));
                 Step::Began
             }
             Marker::Compare { id: part, hash } => {
@@ -433,7 +442,7 @@ impl ClusterState {
         purge: Purge,
         cx: &mut ClusterContext<'_>,
     ) -> Step {
-        cx.engine.end_applying(stream, cx.now, cx.out);
+        cx.with_stream(stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(stream) {
             return Step::Stalled;
         }
@@ -444,7 +453,9 @@ impl ClusterState {
         let filter =
             if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
         let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
-        if let Err(why) = cx.engine.purge_committed(stream, request, cx.now) {
+        if let Err(why) =
+            cx.with_stream(stream, |it, cx| it.purge_committed(request, cx)).unwrap_or(Ok(()))
+        {
             return self.not_applied(id, why, cx);
         }
         if let Some(replica) = self.stream_replicas.get_mut(&id) {
@@ -455,7 +466,7 @@ impl ClusterState {
 
     /// Answers the purges that have ended. One that failed is applied again.
     fn end_purges(&mut self, cx: &mut ClusterContext<'_>) {
-        while let Some((stream, purged)) = cx.engine.take_purged() {
+        while let Some((stream, purged)) = cx.engine.outbox().take_purged() {
             let Some(id) = self.groups_of.get(&stream.into()).copied() else { continue };
             let Some(replica) = self.stream_replicas.get_mut(&id) else { continue };
             let requested = replica.progress.purge.take().filter(|_| replica.leads.is_some());

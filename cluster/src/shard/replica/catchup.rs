@@ -13,7 +13,7 @@ use crate::raft::types::Index;
 use crate::shard::{ClusterContext, ClusterState, is_over_after};
 use bytes::Bytes;
 use jetstream::headers;
-use jetstream::shard::{ClientId, GroupId, Incoming, Level, Outgoing, Target};
+use jetstream::shard::{ClientId, GroupId, Incoming, Level, Outgoing, StreamEntry, Target};
 use jetstream::store::error::StoreError;
 use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
@@ -289,7 +289,8 @@ impl ClusterState {
         let (mut left, mut is_over, mut failure) = (MAX_BYTES_PER_TURN, false, None);
         let (mut for_repair, mut is_garbled) = (Vec::new(), false);
         if let Some(repair) = catch_up.repair.as_mut().filter(|repair| repair.has_task) {
-            let restored = cx.engine.take_repaired(local.stream);
+            let restored =
+                cx.engine.entry_mut(local.stream).map_or(Ok(0), StreamEntry::take_repaired);
             failure = restored.map(|restored| repair.restored += restored).err();
             (repair.has_task, left) = (false, 0);
         }
@@ -304,7 +305,10 @@ impl ClusterState {
             {
                 let replica = cx.engine.stream(local.stream);
                 if let Some(limits) = replica.and_then(|it| it.limits_needed_for(committed)) {
-                    failure = cx.engine.enforce_limits(local.stream, limits, cx.now, cx.out).err();
+                    failure = cx
+                        .with_stream(local.stream, |it, cx| it.enforce_limits(limits, cx))
+                        .unwrap_or(Ok(()))
+                        .err();
                     break;
                 }
                 if awaits_blocks(local.stream, committed, cx) {
@@ -363,13 +367,13 @@ impl ClusterState {
             is_complete =
                 !repair.has_task && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
             if repair.has_task {
-                cx.engine.spawn_repair(local.stream, repairs);
+                cx.with_stream(local.stream, |it, cx| it.spawn_repair(repairs, cx));
             }
         }
-        cx.engine.end_applying(local.stream, cx.now, cx.out);
+        cx.with_stream(local.stream, StreamEntry::end_applying);
         if is_complete && failure.is_none() {
             local.progress.fetched = local.progress.fetched.max(catch_up.last);
-            cx.engine.sync_through(local.stream, local.progress.fetched, cx.out);
+            cx.with_stream(local.stream, |it, cx| it.sync_through(local.progress.fetched, cx));
             match catch_up.repair.take() {
                 Some(repair) => self.report_repair(id, &repair, cx),
                 None => cx
@@ -531,7 +535,10 @@ impl ClusterState {
                 && !is_over_after(sent, cx.out)
             {
                 let next = Access::Read(served.next);
-                if cx.engine.awaits_prefetch(replica.stream, next, cx.now, cx.out) {
+                if cx
+                    .with_stream(replica.stream, |it, cx| it.awaits_prefetch(next, cx))
+                    .unwrap_or(false)
+                {
                     break;
                 }
                 let Some(stream) = cx.engine.replica(replica.stream) else { break };

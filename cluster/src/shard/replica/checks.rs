@@ -17,7 +17,7 @@ use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::config::RetentionPolicy;
-use jetstream::shard::{AssetId, ClientId, GroupId, JobId, Level, Outgoing, StreamId};
+use jetstream::shard::{AssetId, ClientId, GroupId, JobId, Level, Outgoing, StreamEntry, StreamId};
 use jetstream::store::limits::Limits;
 use jetstream::stream::ReplicaStatus;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -137,7 +137,7 @@ impl ClusterState {
     /// Announces that this server's disk is full, while it is. Runs on the meta shard.
     pub(crate) fn check_disk_reserve(&mut self, cx: &mut ClusterContext<'_>) {
         let is_full = self.disk_reserve.as_mut().is_some_and(DiskReserve::check);
-        cx.engine.set_disk_full(is_full, cx.now, cx.out);
+        cx.services().set_disk_full(is_full);
         if is_full {
             let message = Outgoing::plain(FULL_SUBJECT.as_bytes(), &self.own.0);
             cx.out.send(&self.settings.system_account, ClientId::API, message);
@@ -243,7 +243,7 @@ impl ClusterState {
                 && self.trusts_assignments()
                 && !self.control.is_blocked(&replica.account, &replica.name)
             {
-                cx.engine.propose_limits(replica.stream);
+                cx.with_stream(replica.stream, StreamEntry::propose_limits);
             }
             return;
         }
@@ -286,7 +286,7 @@ impl ClusterState {
         }
         self.start_delivering(id, cx);
         let Some(replica) = self.consumers.get(&id) else { return true };
-        let stream = cx.engine.stream_of_consumer(replica.consumer);
+        let stream = cx.engine.entry(replica.consumer).map(StreamEntry::id);
         let stream =
             stream.and_then(|stream| self.stream_replicas.get(self.groups_of.get(&stream.into())?));
         let is_behind = stream.is_some_and(|stream| {
@@ -412,7 +412,8 @@ impl ClusterState {
         let knows_consumers =
             stream.removes_acknowledged() && self.replication.trusts_assignments && {
                 let assigned = self.meta.assignments().stream(&replica.account, &replica.name);
-                let hosted = cx.engine.hosted_consumers(replica.stream);
+                let hosted =
+                    cx.engine.entry(replica.stream).map_or(0, |it| it.consumers().public_count());
                 assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
                     && !self.control.is_blocked(&replica.account, &replica.name)
             };
@@ -422,7 +423,7 @@ impl ClusterState {
         let replica_status =
             ReplicaStatus { is_consistent, is_current, knows_consumers, lacks_space };
         let before = stream.replica_status();
-        cx.engine.set_replica_status(replica.stream, replica_status, cx.out);
+        cx.with_stream(replica.stream, |it, cx| it.set_replica_status(replica_status, cx));
         if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
             self.control.resume_deferred(&replica.account, &replica.name);
         }
@@ -441,7 +442,9 @@ impl ClusterState {
         for id in std::mem::take(&mut self.replication.reviewing) {
             let Some(replica) = self.stream_replicas.get(&id) else { continue };
             let waits = !cx.engine.can_apply(replica.stream);
-            if waits || cx.engine.retention_scan_step(replica.stream, cx.now, cx.out) {
+            if waits
+                || cx.with_stream(replica.stream, StreamEntry::retention_scan_step).unwrap_or(false)
+            {
                 self.replication.reviewing.insert(id);
             }
         }

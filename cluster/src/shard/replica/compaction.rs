@@ -76,9 +76,16 @@ impl ClusterState {
             {
                 return;
             }
-            if cx.engine.spawn_state_encoding(replica.consumer, id, cx.now) {
+            if cx
+                .with_stream(replica.consumer, |it, cx| {
+                    it.spawn_state_encoding(replica.consumer, id, cx)
+                })
+                .unwrap_or(false)
+            {
                 (replica.operations, replica.encoding) = (0, Some(index));
-            } else if let Some(state) = cx.engine.state_of_consumer(replica.consumer, cx.now) {
+            } else if let Some(state) =
+                cx.engine.consumer_mut(replica.consumer).and_then(|it| it.encode_state(cx.now))
+            {
                 replica.operations = 0;
                 self.install_snapshot(id, index, state, cx);
             }
@@ -92,7 +99,7 @@ impl ClusterState {
             return;
         }
         replica.progress.bytes = 0;
-        match cx.engine.mark_stream(replica.stream, id, cx.out) {
+        match cx.try_with_stream(replica.stream, |it, cx| it.mark_stream(id, cx)) {
             Ok(state) => {
                 self.replication
                     .snapshots
@@ -106,14 +113,16 @@ impl ClusterState {
         }
     }
 
-    /// Installs the snapshots of streams whose stores are synced, and those of consumers that are encoded.
-    pub(crate) fn end_snapshots(&mut self, cx: &mut ClusterContext<'_>) {
-        self.end_tasks(cx);
-        while let Some((id, is_synced)) = cx.engine.take_reached() {
-            let pending = self.replication.snapshots.remove(&id);
-            if let Some(PendingSnapshot { index, state }) = pending.filter(|_| is_synced) {
-                self.install_snapshot(id, index, state, cx);
-            }
+    /// Installs the snapshot of a stream, if the sync of its store has succeeded.
+    pub(crate) fn end_snapshot(
+        &mut self,
+        id: GroupId,
+        is_synced: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let pending = self.replication.snapshots.remove(&id);
+        if let Some(PendingSnapshot { index, state }) = pending.filter(|_| is_synced) {
+            self.install_snapshot(id, index, state, cx);
         }
     }
 

@@ -12,7 +12,9 @@ use crate::shard::groups::GroupEvent;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::consumer::ConsumerOp;
-use jetstream::shard::{ConsumerId, DecodedState, GroupId, JobId, Level, TaskEvent};
+use jetstream::shard::{
+    ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, ShardEvent, StreamEntry,
+};
 use jetstream::stream::Stream;
 use std::sync::Arc;
 
@@ -126,7 +128,9 @@ impl ClusterState {
             }
             GroupEvent::Follows => {
                 (replica.leads, replica.delivers) = (None, false);
-                if let Err(error) = cx.engine.lead_consumer(id, false, cx.now, cx.out) {
+                if let Err(error) =
+                    cx.with_stream(id, |it, cx| it.lead_consumer(id, false, cx)).unwrap_or(Ok(()))
+                {
                     self.fail_consumer(number, error.to_string(), cx);
                 }
             }
@@ -142,7 +146,7 @@ impl ClusterState {
     pub(crate) fn start_delivering(&mut self, number: GroupId, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.consumers.get_mut(&number) else { return };
         let id = replica.consumer;
-        let Some(stream) = cx.engine.stream_of_consumer(id) else { return };
+        let Some(stream) = cx.engine.entry(id).map(StreamEntry::id) else { return };
         let replica_status =
             cx.engine.stream(stream).map(Stream::replica_status).unwrap_or_default();
         let has_waited =
@@ -150,17 +154,21 @@ impl ClusterState {
         // Where a new consumer starts depends on the stream's last message.
         let is_ready = replica.decoding.is_none()
             && replica_status.is_consistent
-            && (has_waited || !cx.engine.lacks_pending_subjects(id))
-            && (replica_status.is_current || cx.engine.knows_consumer(id));
+            && (has_waited
+                || !cx.engine.entry(id).is_some_and(|entry| entry.lacks_pending_subjects(id)))
+            && (replica_status.is_current
+                || cx.engine.consumer(id).is_some_and(ConsumerEntry::has_start));
         if replica.leads.is_none() || replica.delivers || replica.failure.is_some() || !is_ready {
             return;
         }
         replica.delivers = true;
         let requests = std::mem::take(&mut replica.requests);
-        if let Err(error) = cx.engine.lead_consumer(id, true, cx.now, cx.out) {
+        if let Err(error) =
+            cx.with_stream(id, |it, cx| it.lead_consumer(id, true, cx)).unwrap_or(Ok(()))
+        {
             return self.fail_consumer(number, error.to_string(), cx);
         }
-        cx.engine.end_requests(id, &requests, cx.out);
+        cx.with_stream(id, |it, cx| it.end_requests(&requests, cx));
         // Tell the followers to forget the ended requests.
         if !requests.is_empty() {
             self.record_new_requests(number, cx);
@@ -176,7 +184,10 @@ impl ClusterState {
     ) -> bool {
         let Some(replica) = self.consumers.get_mut(&number) else { return true };
         let mark = cx.engine.next_id(JobId::new);
-        if cx.engine.spawn_state_decoding(replica.consumer, mark, state) {
+        if cx
+            .with_stream(replica.consumer, |it, cx| it.spawn_state_decoding(mark, state, cx))
+            .unwrap_or(false)
+        {
             replica.decoding = Some(mark);
             self.replication.decoding.insert(mark, number);
             return false;
@@ -187,18 +198,18 @@ impl ClusterState {
 
     /// Handles the results of the engine's tasks.
     pub(crate) fn end_tasks(&mut self, cx: &mut ClusterContext<'_>) {
-        while let Some(events) = cx.engine.take_task_event() {
+        while let Some(events) = cx.engine.outbox().poll_event() {
             match events {
-                TaskEvent::Encoded(number, state) if number == self.meta.id => {
+                ShardEvent::Encoded(number, state) if number == self.meta.id => {
                     self.meta_encoded(state, cx);
                 }
-                TaskEvent::Encoded(number, state) => {
+                ShardEvent::Encoded(number, state) => {
                     let replica = self.consumers.get_mut(&number);
                     if let Some(index) = replica.and_then(|replica| replica.encoding.take()) {
                         self.install_snapshot(number, index, state.into(), cx);
                     }
                 }
-                TaskEvent::Decoded(mark, state) => {
+                ShardEvent::Decoded(mark, state) => {
                     // A newer snapshot may have come meanwhile.
                     if let Some(number) = self.replication.decoding.remove(&mark)
                         && self.consumers.get(&number).is_some_and(|it| it.decoding == Some(mark))
@@ -208,13 +219,18 @@ impl ClusterState {
                         self.forget_sent_replies(number, cx.engine);
                     }
                 }
-                TaskEvent::NotLed(id, error) => {
+                ShardEvent::Inactive(id) => self.delete_unused(id, cx),
+                ShardEvent::Reached(id, is_synced) => self.end_snapshot(id, is_synced, cx),
+                ShardEvent::Scrubbed(scrubbed) => self.replication.scrub.outcome = Some(scrubbed),
+                ShardEvent::NotLed(id, error) => {
                     if let Some(number) = self.groups_of.get(&id.into()).copied() {
                         self.fail_consumer(number, error.to_string(), cx);
                     }
                 }
-                TaskEvent::Saved(number, is_saved) => self.end_preparing(number, is_saved, cx.time),
-                TaskEvent::Ready(key) => self.retry_stream(&key.account, &key.name, cx),
+                ShardEvent::Saved(number, is_saved) => {
+                    self.end_preparing(number, is_saved, cx.time)
+                }
+                ShardEvent::Ready(key) => self.retry_stream(&key.account, &key.name, cx),
             }
         }
     }
@@ -222,7 +238,9 @@ impl ClusterState {
     fn adopt_state(&mut self, number: GroupId, state: DecodedState, cx: &mut ClusterContext<'_>) {
         let Some(replica) = self.consumers.get_mut(&number) else { return };
         replica.decoding = None;
-        if let Err(error) = cx.engine.restore_consumer_state(replica.consumer, state, cx.now) {
+        if let Err(error) = cx.try_with_stream(replica.consumer, |it, cx| {
+            it.restore_consumer_state(replica.consumer, state, cx)
+        }) {
             self.fail_consumer(number, error.to_string(), cx);
         }
     }
@@ -270,7 +288,8 @@ impl ClusterState {
                 EntryKind::Snapshot if !replica.delivers => {
                     ops.clear();
                     let state = DecodedState::of(&entry.data);
-                    let restored = cx.engine.restore_consumer_state(id, state, cx.now);
+                    let restored =
+                        cx.try_with_stream(id, |it, cx| it.restore_consumer_state(id, state, cx));
                     failure = restored.err().map(|error| error.to_string());
                 }
                 _ => {}
@@ -281,14 +300,18 @@ impl ClusterState {
             }
         }
         replica.operations += record.entry.entries.len();
-        cx.engine.apply_to_consumer(id, &ops, cx.now, cx.out);
+        cx.with_stream(id, |it, cx| it.apply_to_consumer(id, &ops, cx));
         true
     }
 
     /// Asks the meta leader to delete an inactive consumer.
     pub(crate) fn delete_unused(&mut self, id: ConsumerId, cx: &mut ClusterContext<'_>) {
         self.unused.remove(&id);
-        let Some((account, stream, name)) = cx.engine.place_of_consumer(id) else { return };
+        let Some((account, stream, name)) =
+            cx.engine.entry(id).and_then(|it| it.place_of_consumer(id))
+        else {
+            return;
+        };
         let found = self.meta.assignments().consumer(&account, &stream, &name);
         let Some(assignment) = found.map(|found| (**found).clone()) else { return };
         let op = Op::RemoveConsumer(ConsumerAssignment { reply: String::new(), ..assignment });

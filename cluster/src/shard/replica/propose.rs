@@ -16,7 +16,7 @@ use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{self, MessageDeleteRequest};
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::consumer::ConsumerOp;
-use jetstream::shard::{AssetId, ConsumerId, GroupId, Incoming, Level, StreamId};
+use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, GroupId, Incoming, Level, StreamId};
 use jetstream::store;
 use jetstream::store::error::StoreError;
 use jetstream::store::file::record::MAX_SEQUENCE;
@@ -34,10 +34,7 @@ const LINGER: Time = Time::from_millis(5);
 impl ClusterState {
     /// Proposes what the leaders on this server have gathered, as far as their groups have room.
     pub(crate) fn propose_changes(&mut self, cx: &mut ClusterContext<'_>) {
-        while let Some(consumer) = cx.engine.take_unused() {
-            self.delete_unused(consumer, cx);
-        }
-        let mut proposers = cx.engine.take_proposers();
+        let mut proposers = cx.engine.outbox().take_proposers();
         proposers.append(&mut self.replication.held_back);
         let may_linger =
             self.replication.lingering.is_empty() || cx.time < self.replication.linger_until;
@@ -46,7 +43,9 @@ impl ClusterState {
         }
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
-            if asset.consumer().is_some_and(|it| cx.engine.take_new_requests(it)) {
+            if asset.consumer().is_some_and(|it| {
+                cx.engine.consumer_mut(it).is_some_and(ConsumerEntry::take_new_requests)
+            }) {
                 self.record_new_requests(id, cx);
             }
             let bytes =
@@ -58,7 +57,13 @@ impl ClusterState {
             }
             match asset {
                 AssetId::Stream(stream) => self.propose_for_stream(id, stream, None, cx),
-                AssetId::Consumer(it) if may_linger && cx.engine.proposals_can_wait(it) => {
+                AssetId::Consumer(it)
+                    if may_linger
+                        && cx
+                            .engine
+                            .entry(it)
+                            .is_some_and(|entry| entry.proposals_can_wait(it)) =>
+                {
                     if self.replication.lingering.is_empty() {
                         self.replication.linger_until = cx.time + LINGER;
                     }
@@ -77,7 +82,8 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) {
         self.replication.lingering.remove(&asset.into());
-        let ops = cx.engine.take_consumer_proposals(asset);
+        let ops =
+            cx.engine.consumer_mut(asset).map(ConsumerEntry::take_proposals).unwrap_or_default();
         self.propose_all(id, consumer::encode_all(&ops), cx);
     }
 

@@ -13,7 +13,7 @@ use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
-use jetstream::shard::{GroupId, Outgoing};
+use jetstream::shard::{ConsumerEntry, GroupId, Outgoing};
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
@@ -46,7 +46,14 @@ impl ClusterState {
                 continue;
             };
             let mut list = replica.group.clone().into_bytes();
-            for reply in cx.engine.open_requests(replica.consumer).iter().take(MAX_KEPT) {
+            for reply in cx
+                .engine
+                .consumer(replica.consumer)
+                .map(ConsumerEntry::open_requests)
+                .unwrap_or_default()
+                .iter()
+                .take(MAX_KEPT)
+            {
                 list.push(b' ');
                 list.extend_from_slice(reply);
             }

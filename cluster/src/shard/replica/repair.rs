@@ -14,6 +14,8 @@ use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::config::StorageType;
 use jetstream::shard::{ClientId, GroupId, Level, Outgoing, StreamId};
+use jetstream::store::Scrubbed;
+use jetstream::store::error::StoreResult;
 use jetstream::stream::{Repairs, Stream};
 use jetstream::types::StreamSequence;
 use serde_json::json;
@@ -79,6 +81,8 @@ impl RepairCounts {
 /// The scrub's position.
 #[derive(Default)]
 pub(crate) struct ScrubCursor {
+    /// The result of the last job, until the next check of the replicas.
+    pub outcome: Option<StoreResult<Option<Scrubbed>>>,
     group: GroupId,
     next: StreamSequence,
     /// When the next block is read; unset before the first pass.
@@ -306,14 +310,15 @@ impl ClusterState {
         if group != cursor.group {
             (cursor.group, cursor.next) = (group, StreamSequence::ZERO);
         }
-        if cx.engine.start_scrub(replica.stream, cursor.next) {
+        if cx.with_stream(replica.stream, |it, cx| it.start_scrub(cursor.next, cx)).unwrap_or(false)
+        {
             cursor.due = Some(Time::MAX);
         }
     }
 
     /// Handles the result of a scrub job.
     pub(crate) fn end_scrub(&mut self, cx: &mut ClusterContext<'_>) {
-        let Some(scrubbed) = cx.engine.take_scrubbed() else { return };
+        let Some(scrubbed) = self.replication.scrub.outcome.take() else { return };
         let cursor = &mut self.replication.scrub;
         cursor.due = Some(cx.time);
         match scrubbed {

@@ -13,7 +13,7 @@ use crate::shard::groups::GroupEvent;
 use crate::shard::groups::job::Opening;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::metadata::Metadata;
-use jetstream::shard::{GroupId, Level, StreamId};
+use jetstream::shard::{GroupId, Level, StreamEntry, StreamId};
 use std::path::PathBuf;
 use xxhash_rust::xxh64::xxh64;
 
@@ -62,7 +62,7 @@ impl ClusterState {
             storage: group.storage,
             keys: cx.engine.settings().keys.clone(),
             metadata,
-            secrets: cx.engine.secrets().clone(),
+            secrets: cx.engine.files().secrets().clone(),
             bootstrap: Some(PeerState::expecting(members, &group.peers)),
             was_member: self.meta.is_starting,
         };
@@ -160,7 +160,7 @@ impl ClusterState {
         let label = format!("'{} > {}'", replica.account, replica.name);
         match events {
             GroupEvent::Opened(snapshot) => {
-                if let Err(error) = cx.engine.replicate_stream(stream, cx.now, cx.out) {
+                if let Err(error) = cx.try_with_stream(stream, StreamEntry::replicate_stream) {
                     return self.fail_replica(id, error.to_string(), cx);
                 }
                 replica.progress.is_open = true;
@@ -191,7 +191,7 @@ impl ClusterState {
                 }
                 let sync = replica.sync.clone();
                 cx.out.unsubscribe(&system, &sync, jetstream::shard::Target::Cluster);
-                cx.engine.lead_stream(stream, false, cx.now, cx.out);
+                cx.with_stream(stream, |it, cx| it.lead_stream(false, cx));
             }
             GroupEvent::Leader(leader) => {
                 replica.leader = leader;
@@ -218,7 +218,7 @@ impl ClusterState {
                 let _refused = raft.propose(term, [entry], time, effects);
             });
         }
-        cx.engine.lead_stream(stream, true, cx.now, cx.out);
+        cx.with_stream(stream, |it, cx| it.lead_stream(true, cx));
         self.update_replica_status(id, cx);
     }
 }

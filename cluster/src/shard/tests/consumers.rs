@@ -88,7 +88,8 @@ fn acknowledged_messages_of_a_work_queue_go_from_all_copies() {
     cluster.run_for(Duration::from_secs(3));
     for server in 0..3 {
         let id = cluster.member(server).engine().hosted("A", "S").expect("it has a copy");
-        let state = cluster.member(server).engine().state_of_stream(id).expect("it is there");
+        let state =
+            cluster.member(server).engine().stream(id).map(|it| it.state()).expect("it is there");
         assert_eq!((state.messages, state.first_seq.get()), (2, 5), "server {server}");
     }
 }

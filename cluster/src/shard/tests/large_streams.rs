@@ -36,7 +36,9 @@ fn a_stream_with_many_replicated_consumers_is_deleted_and_created_again() {
     for server in 0..3 {
         assert_eq!(cluster.stored_logs(server), [] as [String; 0]);
         assert!(
-            !cluster.disk(server).exists(&cluster.running(server).engine().stream_dir("A", "S"))
+            !cluster
+                .disk(server)
+                .exists(&cluster.running(server).engine().files().stream_dir("A", "S"))
         );
     }
     cluster.add_stream(json!({}));
@@ -60,7 +62,7 @@ fn an_account_with_many_groups_goes_and_comes_back() {
             cluster.drive_all(server, |member, now, out| {
                 while let Some(closing) = member.remove_account_step("A", now, out) {
                     assert_eq!(
-                        closing.run(&member.engine().parallel_for(), now),
+                        closing.run(member.engine().files().parallel_for(), now),
                         [] as [String; 0]
                     );
                 }
@@ -276,7 +278,7 @@ fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
         shard
             .engine()
             .hosted("A", "S")
-            .and_then(|id| shard.engine().state_of_stream(id))
+            .and_then(|id| shard.engine().stream(id).map(|it| it.state()))
             .expect("it runs")
             .messages
     };
@@ -490,8 +492,10 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
         cluster.shorten_turns();
         cluster.run_round();
         let (sent, shard) = (cluster.take(sent).len(), cluster.running(absent));
-        let state =
-            shard.engine().hosted("A", "S").and_then(|id| shard.engine().state_of_stream(id));
+        let state = shard
+            .engine()
+            .hosted("A", "S")
+            .and_then(|id| shard.engine().stream(id).map(|it| it.state()));
         let stored = state.expect("it runs").messages as usize;
         assert_eq!(sent < MESSAGES, shortens_sender, "{sent} were sent");
         assert!((1..MESSAGES).contains(&stored), "{stored} were stored");

@@ -20,7 +20,7 @@ fn stored(cluster: &TestCluster, server: usize) -> u64 {
     member
         .engine()
         .hosted("A", "S")
-        .and_then(|id| member.engine().state_of_stream(id))
+        .and_then(|id| member.engine().stream(id).map(|it| it.state()))
         .expect("a replica")
         .messages
 }

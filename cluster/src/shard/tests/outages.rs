@@ -649,7 +649,10 @@ fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_a
         let leads = |servers: &TestCluster| {
             let mut members = (0..3).map(|n| servers.running(n));
             members.any(|member| {
-                member.engine().hosted("A", "S").is_some_and(|id| member.engine().leads_stream(id))
+                member
+                    .engine()
+                    .hosted("A", "S")
+                    .is_some_and(|id| member.engine().stream(id).is_some_and(|it| it.leads()))
             })
         };
         observe(&mut servers, Some(Duration::from_secs(delay)));

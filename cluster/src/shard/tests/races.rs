@@ -74,9 +74,9 @@ fn a_stream_keeps_its_files_when_it_replaces_one_that_did_not_run() {
     cluster.forge("", EntryKind::Normal, ops.iter().map(|op| op.encode().into()).collect());
     cluster.seconds(1);
     assert!(
-        cluster
-            .disk(server)
-            .exists(&cluster.running(server).engine().stream_dir("A", "S").join("meta.inf"))
+        cluster.disk(server).exists(
+            &cluster.running(server).engine().files().stream_dir("A", "S").join("meta.inf")
+        )
     );
 }
 
@@ -123,7 +123,8 @@ fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_neve
         }
         servers.seconds(1);
         for server in 0..3 {
-            let meta = servers.running(server).engine().stream_dir("A", "S").join("meta.inf");
+            let meta =
+                servers.running(server).engine().files().stream_dir("A", "S").join("meta.inf");
             servers.kill(server, true);
             assert!(servers.disk(server).exists(&meta), "seed {seed}, server {server}");
         }
@@ -137,7 +138,7 @@ fn a_replica_that_could_not_be_created_is_tried_again() {
     let full = (0..3).find(|server| !cluster.hosts("S").contains(server)).expect("a third server");
     cluster.seconds(10);
     // A file is in the way of its directory.
-    let dir = cluster.running(full).engine().stream_dir("A", "S");
+    let dir = cluster.running(full).engine().files().stream_dir("A", "S");
     cluster.disk(full).create_dir_all(dir.parent().expect("a parent")).expect("room");
     cluster.disk(full).write_atomic(&dir, b"", jetstream::disk::Durability::Lazy).expect("room");
     cluster.begin_edit(json!({ "num_replicas": 3 }));

@@ -23,7 +23,8 @@ fn leader(cluster: &mut TestCluster) -> usize {
 fn stream_replicas(cluster: &mut TestCluster) -> Vec<(u64, u64)> {
     let state = |cluster: &mut TestCluster, server| {
         let id = cluster.member(server).engine().hosted("A", "S").expect("it has a copy");
-        let state = cluster.member(server).engine().state_of_stream(id).expect("it is there");
+        let state =
+            cluster.member(server).engine().stream(id).map(|it| it.state()).expect("it is there");
         (state.messages, state.last_seq.get())
     };
     (0..3).map(|server| state(cluster, server)).collect()
@@ -112,7 +113,12 @@ fn mirrors_and_sources_have_copies_too() {
     for server in 0..3 {
         let state = |cluster: &mut TestCluster, name| {
             let id = cluster.member(server).engine().hosted("A", name).expect("it has a copy");
-            let state = cluster.member(server).engine().state_of_stream(id).expect("it is there");
+            let state = cluster
+                .member(server)
+                .engine()
+                .stream(id)
+                .map(|it| it.state())
+                .expect("it is there");
             (state.messages, state.last_seq.get())
         };
         assert_eq!(

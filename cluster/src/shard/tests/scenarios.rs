@@ -48,7 +48,7 @@ fn a_catch_up_goes_on_behind_what_it_has_stored() {
         member
             .engine()
             .hosted("A", "S")
-            .and_then(|id| member.engine().state_of_stream(id))
+            .and_then(|id| member.engine().stream(id).map(|it| it.state()))
             .map_or(0, |state| state.messages)
     };
     cluster.wait_until("a part", |cluster| stored(cluster) > 300);
@@ -116,7 +116,10 @@ fn a_replica_with_a_full_disk_hands_over_and_resumes() {
     }
     assert_ne!(cluster.leader_of("S"), full, "{}", cluster.log());
     let id = cluster.member(full).engine().hosted("A", "S").expect("it keeps its replica");
-    assert!(cluster.member(full).engine().state_of_stream(id).expect("a state").messages >= 10);
+    assert!(
+        cluster.member(full).engine().stream(id).map(|it| it.state()).expect("a state").messages
+            >= 10
+    );
     cluster.disk(full).set_capacity(None);
     assert_eq!(cluster.content("S").len(), stored);
     assert_eq!(cluster.log().matches("Catchup for stream").count(), 0, "nothing is copied anew");

@@ -76,7 +76,10 @@ impl TestCluster {
     pub fn leader_of(&mut self, stream: &str) -> usize {
         self.leader_where(|cluster, server| {
             let member = cluster.running(server);
-            member.engine().hosted("A", stream).is_some_and(|id| member.engine().leads_stream(id))
+            member
+                .engine()
+                .hosted("A", stream)
+                .is_some_and(|id| member.engine().stream(id).is_some_and(|it| it.leads()))
         })
     }
 

@@ -74,7 +74,7 @@ fn a_server_that_was_away_removes_deleted_streams_and_logs_on_all_shards() {
     cluster.discard_log(None);
     cluster.start(2);
     assert_all_served(&mut cluster, 3);
-    assert_eq!(cluster.meta_shard(2).engine().stored_stream_names().len(), 3);
+    assert_eq!(cluster.meta_shard(2).engine().files().stored_stream_names().len(), 3);
     assert_eq!(cluster.stored_logs(2).len(), 6);
 }
 

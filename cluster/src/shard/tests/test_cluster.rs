@@ -450,7 +450,7 @@ impl TestCluster {
     fn set_account(&mut self, server: usize, facts: &AccountSpec) {
         self.drive_all(server, |member, now, out| {
             if member.engine().shard().index == META_SHARD {
-                member.engine_mut().admit_account(facts).expect("there is room");
+                member.engine_mut().admit_account(facts, now, out).expect("there is room");
             }
             member.engine_mut().apply_account(facts.clone(), true, now, out);
             member.accounts_changed(now, out);

@@ -1,18 +1,19 @@
 //! An account: its limits, its streams by name.
 
 use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes, Tiers};
-use crate::api::error::ApiError;
 use crate::api::level::API_LEVEL;
 use crate::api::responses::{AccountInfo, AccountLimits, ApiUsage, TierUsage};
 use crate::api::subjects::PREFIX;
 use crate::config::{StorageType, StreamConfig};
 use crate::consumer::ConsumerContext;
-use crate::shard::assets::offline::OfflineStream;
-use crate::shard::catalog::AccountCounters;
+use crate::consumer::config::ConsumerLimits;
 use crate::shard::catalog::validate::CatalogView;
+use crate::shard::catalog::{AccountCounters, Catalog};
 use crate::shard::recovery::Recovery;
-use crate::shard::{ClientId, Commit, Host, Level, Shard, StreamId, Target};
-use crate::util::time::Timestamp;
+use crate::shard::{
+    AccountsInUse, ClientId, Commit, Host, Settings, ShardId, StreamId, StreamKey, Target,
+};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,17 +39,15 @@ pub(crate) struct Account {
     pub limits: Arc<Tiers>,
     pub enabled: bool,
     pub is_system: bool,
-    pub owns_cluster_traffic: bool,
-    /// The engine is subscribed to the API in this account.
-    pub has_api: bool,
+    owns_cluster_traffic: bool,
+    /// The shard is subscribed to the API in this account.
+    has_api: bool,
     pub streams: BTreeMap<String, StreamId>,
-    /// Streams that are stored but cannot run.
-    pub offline: BTreeMap<String, OfflineStream>,
     pub usage: Arc<AccountUsage>,
     pub context: Arc<ConsumerContext>,
     pub counters: Arc<AccountCounters>,
     /// Its stored streams do not all run yet, so its requests are refused.
-    pub recovery: Option<Box<Recovery>>,
+    recovery: Option<Box<Recovery>>,
 }
 
 /// Totals over some of an account's streams, by replica count, which decides the tier.
@@ -65,7 +64,7 @@ struct Sum {
 
 impl StreamSums {
     /// Sums up streams, each given with the number of its consumers.
-    fn of<'a>(streams: impl Iterator<Item = (&'a StreamConfig, usize)>) -> StreamSums {
+    pub fn of<'a>(streams: impl Iterator<Item = (&'a StreamConfig, usize)>) -> StreamSums {
         let mut sums = StreamSums::default();
         for (config, consumers) in streams {
             let sum = sums.0.entry(config.num_replicas).or_default();
@@ -82,17 +81,11 @@ impl StreamSums {
 }
 
 /// The wildcard subject of all API requests.
-pub(crate) fn api_subject() -> String {
+fn api_subject() -> String {
     format!("{PREFIX}>")
 }
 
 impl Account {
-    /// Replaces the limits. `shards` is the server's shard count.
-    pub fn set_limits(&mut self, limits: Arc<Tiers>, shards: usize) {
-        self.usage.set_limits(&limits, |tier| self.counters.tier(tier, shards));
-        self.limits = limits;
-    }
-
     /// The number of API responses on all shards, and how many were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         let AccountCounters { api_total, api_errors, .. } = &*self.counters;
@@ -100,68 +93,173 @@ impl Account {
     }
 }
 
-impl Shard {
-    /// Adds an account to a single-shard server, and recovers its streams.
-    ///
-    /// # Errors
-    /// When the account's limits exceed what the server has.
-    pub fn add_account(
-        &mut self,
-        facts: AccountSpec,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Result<(), ApiError> {
-        self.set_account(facts, now, out)
+/// The accounts of a shard. Others can only read an [`Account`].
+///
+/// Invariant: the catalog and the host's API subscriptions agree with these, and every change of
+/// [`AccountsInUse`] is reported.
+pub struct Accounts {
+    by_name: BTreeMap<String, Account>,
+    /// An account has gained or lost JetStream, its first stream or its last.
+    is_changed: bool,
+    api_counts: Cell<(u64, u64)>,
+    shard: ShardId,
+    catalog: Arc<Catalog>,
+    settings: Arc<Settings>,
+}
+
+impl Accounts {
+    pub(crate) fn new(shard: ShardId, catalog: Arc<Catalog>, settings: Arc<Settings>) -> Accounts {
+        let (by_name, api_counts) = Default::default();
+        Accounts { by_name, is_changed: false, api_counts, shard, catalog, settings }
     }
 
-    /// Adds an admitted account, and recovers its streams on this shard.
-    pub(crate) fn insert_account(
-        &mut self,
-        facts: AccountSpec,
-        opened: Option<crate::shard::OpenedAccount>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let AccountSpec { name, limits, is_system, asks_elsewhere, owns_cluster_traffic } = facts;
-        let enabled = limits.is_some();
-        let context = ConsumerContext {
-            account: name.clone(),
-            domain: self.settings.domain.clone(),
-            ack_format: self.settings.ack_format,
-            max_payload: self.settings.max_payload,
-            durable: self.settings.commit == Commit::Durable,
-        };
-        let mut account = Account {
+    /// Adds or updates an admitted account. Returns whether its tiers have changed.
+    pub(crate) fn set(&mut self, spec: &AccountSpec, out: &mut dyn Host) -> bool {
+        let (name, settings, enabled) = (&spec.name, &self.settings, spec.limits.is_some());
+        let account = self.by_name.entry(name.clone()).or_insert_with(|| Account {
             usage: Arc::default(),
             limits: Arc::default(),
             enabled,
-            is_system,
-            owns_cluster_traffic,
+            is_system: spec.is_system,
+            owns_cluster_traffic: false,
             has_api: false,
             streams: BTreeMap::new(),
-            offline: BTreeMap::new(),
-            context: Arc::new(context),
-            counters: self.catalog.counters(&name),
+            context: Arc::new(ConsumerContext {
+                account: name.clone(),
+                domain: settings.domain.clone(),
+                ack_format: settings.ack_format,
+                max_payload: settings.max_payload,
+                durable: settings.commit == Commit::Durable,
+            }),
+            counters: self.catalog.counters(name),
             recovery: None,
-        };
-        let limits = self.catalog.set_account(&name, limits.unwrap_or_default(), self.shard);
-        account.set_limits(limits, self.shard.count);
-        self.accounts.insert(name.clone(), account);
-        self.accounts_changed = true;
-        self.set_api(&name, enabled || !asks_elsewhere, out);
-        if enabled && self.settings.clustered.is_none() {
-            self.recover_account(&name, opened, now, out);
+        });
+        let limits =
+            self.catalog.set_account(name, spec.limits.clone().unwrap_or_default(), self.shard);
+        let changes_tiers = !account.limits.keys().eq(limits.keys());
+        account.usage.set_limits(&limits, |tier| account.counters.tier(tier, self.shard.count));
+        (account.limits, account.enabled) = (limits, enabled);
+        account.owns_cluster_traffic = spec.owns_cluster_traffic;
+        self.is_changed = true;
+        self.set_api(name, enabled || !spec.asks_elsewhere, out);
+        changes_tiers
+    }
+
+    /// An account whose first limits are refused gets no API here: another server may have the room.
+    pub(crate) fn refuse(&mut self, name: &str, out: &mut dyn Host) {
+        if self.get(name).is_some_and(|account| !account.enabled) {
+            self.set_api(name, false, out);
         }
+    }
+
+    /// Refuses the requests of an account that is being removed. `None` if it is unknown.
+    pub(crate) fn disable(&mut self, name: &str) -> Option<()> {
+        self.by_name.get_mut(name).map(|account| account.enabled = false)
+    }
+
+    /// Removes an account that has no streams.
+    pub(crate) fn remove(&mut self, name: &str, out: &mut dyn Host) {
+        self.by_name.remove(name);
+        self.is_changed = true;
+        self.catalog.forget_account(name, self.shard);
+        out.unsubscribe(name, &api_subject(), Target::Api);
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&Account> {
+        self.by_name.get(name)
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&String, &Account)> {
+        self.by_name.iter()
+    }
+
+    /// The names of all accounts.
+    pub fn account_names(&self) -> Vec<String> {
+        self.by_name.keys().cloned().collect()
+    }
+
+    /// Whether an account is known and may use JetStream.
+    pub fn is_enabled(&self, account: &str) -> bool {
+        self.get(account).is_some_and(|account| account.enabled && account.recovery.is_none())
+    }
+
+    /// Replaces an account's recovery, and returns the former.
+    pub(crate) fn replace_recovery(
+        &mut self,
+        name: &str,
+        new: Option<Box<Recovery>>,
+    ) -> Option<Box<Recovery>> {
+        std::mem::replace(&mut self.by_name.get_mut(name)?.recovery, new)
+    }
+
+    /// Records the stream that runs under a name, or that none does any more.
+    pub(crate) fn set_stream(&mut self, account: &str, name: &str, id: Option<StreamId>) {
+        let Some(Account { streams, .. }) = self.by_name.get_mut(account) else { return };
+        let was_empty = streams.is_empty();
+        match id {
+            Some(id) => streams.insert(name.to_owned(), id),
+            None => streams.remove(name),
+        };
+        self.is_changed |= was_empty != streams.is_empty();
+    }
+
+    pub(crate) fn stream_id(&self, account: &str, name: &str) -> Option<StreamId> {
+        self.get(account)?.streams.get(name).copied()
+    }
+
+    /// The streams that run, by account and name.
+    pub(crate) fn stream_ids(&self) -> Vec<StreamId> {
+        self.by_name.values().flat_map(|account| account.streams.values().copied()).collect()
+    }
+
+    /// The names of the streams that run.
+    pub fn hosted_streams(&self) -> Vec<StreamKey> {
+        let keys =
+            self.iter().flat_map(|(name, it)| it.streams.keys().map(|s| StreamKey::new(name, s)));
+        keys.collect()
+    }
+
+    /// Which accounts use JetStream, if that has changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> Option<AccountsInUse> {
+        let is_changed = std::mem::take(&mut self.is_changed);
+        let with_streams = self.iter().filter(|(_, account)| !account.streams.is_empty());
+        is_changed.then(|| AccountsInUse {
+            enabled: self.iter().filter(|(_, account)| account.enabled).count(),
+            with_streams: with_streams.map(|(name, _)| name.clone()).collect(),
+        })
+    }
+
+    /// Adds bytes to the tier of a stream.
+    pub(crate) fn add_usage(&self, account: &str, config: &StreamConfig, delta: i64) {
+        if let Some(state) = self.get(account) {
+            state.usage.with_tier(config.num_replicas, |_, _, used| {
+                used.add_on(self.shard, config.storage, delta);
+            });
+        }
+    }
+
+    /// Counts an API response, unless its account has no JetStream.
+    pub(crate) fn count_response(&self, name: &str, is_error: bool) {
+        let Some(account) = self.get(name).filter(|_| self.is_enabled(name)) else { return };
+        let (total, errors) = self.api_counts.get();
+        self.api_counts.set((total + 1, errors + u64::from(is_error)));
+        account.counters.api_total.fetch_add(1, Ordering::Relaxed);
+        account.counters.api_errors.fetch_add(u64::from(is_error), Ordering::Relaxed);
+    }
+
+    /// The number of this shard's API responses, and how many were errors.
+    pub fn api_counts(&self) -> (u64, u64) {
+        self.api_counts.get()
     }
 
     /// Whether an account has JetStream and asks to carry its own replication traffic.
     pub fn owns_cluster_traffic(&self, account: &str) -> bool {
-        self.accounts.get(account).is_some_and(|found| found.enabled && found.owns_cluster_traffic)
+        self.by_name.get(account).is_some_and(|found| found.enabled && found.owns_cluster_traffic)
     }
 
     /// Subscribes to the API in an account, or unsubscribes.
-    pub(crate) fn set_api(&mut self, name: &str, has_api: bool, out: &mut dyn Host) {
-        let Some(account) = self.accounts.get_mut(name) else { return };
+    fn set_api(&mut self, name: &str, has_api: bool, out: &mut dyn Host) {
+        let Some(account) = self.by_name.get_mut(name) else { return };
         if std::mem::replace(&mut account.has_api, has_api) == has_api {
             return;
         }
@@ -170,15 +268,6 @@ impl Shard {
         } else {
             out.unsubscribe(name, &api_subject(), Target::Api);
         }
-    }
-
-    /// Totals of an account's streams on this shard.
-    pub(crate) fn stream_sums(&self, account: &str) -> StreamSums {
-        let Some(state) = self.accounts.get(account) else { return StreamSums::default() };
-        let online = state.streams.values().filter_map(|id| self.streams.get(id));
-        let online = online.map(|entry| (entry.stream.config(), entry.consumers.len()));
-        let offline = state.offline.values().map(|found| (&found.config, found.consumers.len()));
-        StreamSums::of(online.chain(offline))
     }
 
     /// Usage and limits of an account whose streams may be on other servers.
@@ -198,7 +287,7 @@ impl Shard {
         account: &str,
         streams: &[StreamSums],
     ) -> Option<AccountInfo> {
-        let state = self.accounts.get(account)?;
+        let state = self.by_name.get(account)?;
         let mut tiers = BTreeMap::new();
         for Tier { name, limits, used } in state.usage.tiers() {
             let mut tier = TierUsage {
@@ -252,7 +341,7 @@ impl Shard {
 
     /// This server's usage for the accounts that have used JetStream here, and for those that `also` accepts.
     pub fn local_usage(&self, also: impl Fn(&str) -> bool) -> Vec<(&str, LocalUsage)> {
-        let in_use = self.accounts.iter().filter(|(name, account)| {
+        let in_use = self.by_name.iter().filter(|(name, account)| {
             account.enabled
                 && (account.api_counts().0 > 0 || also(name) || account.usage.has_bytes())
         });
@@ -275,7 +364,7 @@ impl Shard {
         account: &str,
         servers: impl Iterator<Item = &'a LocalUsage> + Clone,
     ) {
-        for tier in self.accounts.get(account).into_iter().flat_map(|found| found.usage.tiers()) {
+        for tier in self.by_name.get(account).into_iter().flat_map(|found| found.usage.tiers()) {
             let all = servers.clone().flat_map(|server| &server.tiers);
             let same = all.filter(|other| tier.name == usage::UNTIERED || other.name == tier.name);
             let (memory, files) = same.fold((0_i64, 0_i64), |(memory, files), other| {
@@ -288,29 +377,54 @@ impl Shard {
         }
     }
 
-    /// Removes an account's empty directories. That needs no sync: if they come back they are empty, and the account's
-    /// next stream syncs the new ones.
-    pub(crate) fn remove_empty_account(&self, account: &str, out: &mut dyn Host) {
-        self.catalog.remove_unused_directories(account, || self.remove_empty_dirs(account, out));
-    }
-
-    fn remove_empty_dirs(&self, account: &str, out: &mut dyn Host) {
-        let streams = crate::shard::recovery::paths::streams(&self.settings.store_dir, account);
-        let is_empty =
-            |dir: &std::path::Path| self.disk.list(dir).is_ok_and(|entries| entries.is_empty());
-        let own = crate::shard::recovery::paths::account(&self.settings.store_dir, account);
-        for dir in [streams, own] {
-            if !is_empty(&dir) {
-                return;
-            }
-            if let Err(error) = self.disk.remove_dir_all(&dir) {
-                let text = format!("Could not remove directory {}: {error}", dir.display());
-                return out.log(Level::Warn, &text);
-            }
+    pub(crate) fn consumer_limits(&self, account: &str, replicas: i64) -> ConsumerLimits {
+        let limits = self
+            .by_name
+            .get(account)
+            .and_then(|state| state.usage.tier(replicas).map(|tier| tier.limits));
+        ConsumerLimits {
+            server_max_ack_pending: self.settings.max_ack_pending,
+            server_max_request_batch: self.settings.max_request_batch,
+            server_max_consumers: self.catalog.usage.max_consumers(),
+            account_max_ack_pending: limits.map_or(0, |l| l.max_ack_pending),
+            account_max_consumers: limits.map_or(0, |l| l.max_consumers),
         }
     }
 }
 
 fn positive(n: i64) -> u64 {
     u64::try_from(n).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::World;
+
+    #[test]
+    fn changes_are_reported_once_and_only_enabled_accounts_count_responses() {
+        let (settings, mut world) = (Arc::new(Settings::new("/js", 1, 1)), World::default());
+        let mut accounts =
+            Accounts::new(ShardId::ONLY, Arc::new(Catalog::new(&settings, 1)), settings);
+        let spec = AccountSpec {
+            name: "A".to_owned(),
+            limits: Some([(String::new(), AccountLimits::UNLIMITED)].into()),
+            is_system: false,
+            asks_elsewhere: true,
+            owns_cluster_traffic: false,
+        };
+        assert!(accounts.set(&spec, &mut world) && !accounts.set(&spec, &mut world));
+        assert_eq!(world.subscriptions.len(), 1);
+        assert_eq!(accounts.take_changed().map(|it| it.enabled), Some(1));
+        for (name, runs, reported) in
+            [("S", true, Some(1)), ("T", true, None), ("S", false, None), ("T", false, Some(0))]
+        {
+            accounts.set_stream("A", name, runs.then(StreamId::default));
+            assert_eq!(accounts.take_changed().map(|it| it.with_streams.len()), reported);
+        }
+        accounts.count_response("A", true);
+        accounts.set(&AccountSpec { limits: None, ..spec }, &mut world);
+        accounts.count_response("A", true);
+        assert_eq!((accounts.api_counts(), world.subscriptions.len()), ((1, 1), 0));
+    }
 }

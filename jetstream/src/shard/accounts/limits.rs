@@ -1,8 +1,8 @@
 //! Limits of accounts that change while the server runs.
 
-use super::account::{AccountSpec, api_subject};
+use super::account::AccountSpec;
 use crate::api::error::ApiError;
-use crate::shard::{Closing, Host, OpenedAccount, Shard, StreamKey, Target};
+use crate::shard::{AccountOpener, Closing, Host, OpenedAccount, Shard, StreamKey};
 use crate::util::time::Timestamp;
 
 impl Shard {
@@ -19,7 +19,7 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
-        let verdict = self.admit_account(&facts);
+        let verdict = self.admit_account(&facts, now, out);
         self.apply_account(facts, verdict.is_ok(), now, out);
         verdict
     }
@@ -29,14 +29,19 @@ impl Shard {
     ///
     /// # Errors
     /// When the limits exceed what a single server has.
-    pub fn admit_account(&mut self, facts: &AccountSpec) -> Result<(), ApiError> {
+    pub fn admit_account(
+        &mut self,
+        facts: &AccountSpec,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> Result<(), ApiError> {
         let Some(limits) = &facts.limits else { return Ok(()) };
         // In a cluster, an account's limits count for all servers together.
-        if self.settings.clustered.is_none() {
+        if self.settings().clustered.is_none() {
             self.catalog.check_promise(&facts.name, limits)?;
         }
-        if !self.accounts.contains_key(&facts.name) {
-            self.remove_unpacked(&facts.name);
+        if self.accounts.get(&facts.name).is_none() {
+            self.context(now, out).remove_unpacked(&facts.name);
         }
         Ok(())
     }
@@ -64,32 +69,14 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         let name = &facts.name;
-        let has_streams = self.has_streams(name);
-        let Some(account) = self.accounts.get_mut(name) else {
-            if is_admitted {
-                self.insert_account(facts, opened, now, out);
-            }
-            return;
-        };
         if !is_admitted {
-            if !account.enabled {
-                self.set_api(name, false, out);
-            }
-            return;
+            return self.accounts.refuse(name, out);
         }
-        let enabled = facts.limits.is_some();
-        let limits = self.catalog.set_account(name, facts.limits.unwrap_or_default(), self.shard);
-        let same_tiers = account.limits.keys().eq(limits.keys());
-        let recovers = enabled && !account.enabled && !has_streams;
-        account.enabled = enabled;
-        account.owns_cluster_traffic = facts.owns_cluster_traffic;
-        self.accounts_changed = true;
-        account.set_limits(limits, self.shard.count);
-        self.set_api(name, enabled || !facts.asks_elsewhere, out);
-        if !same_tiers {
+        let recovers = self.recovers(&facts);
+        if self.accounts.set(&facts, out) {
             self.count_usage(name);
         }
-        if recovers && self.settings.clustered.is_none() {
+        if recovers {
             self.recover_account(name, opened, now, out);
         }
     }
@@ -98,7 +85,7 @@ impl Shard {
     /// is added again.
     pub fn remove_account(&mut self, name: &str, now: Timestamp, out: &mut dyn Host) {
         while let Some(closing) = self.remove_account_step(name, now, out) {
-            self.close_now(closing, now, out);
+            closing.run_now(&mut self.context(now, out));
         }
     }
 
@@ -110,9 +97,9 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<Closing> {
-        self.accounts.get_mut(name)?.enabled = false;
+        self.accounts.disable(name)?;
         let mut closing = Closing::default();
-        let unfinished = self.being_created(name).next().cloned();
+        let unfinished = self.creations.of_account(name).next().cloned();
         if let Some(stream) = unfinished {
             self.end_creation(StreamKey::new(name, &stream), now, out);
             return Some(closing);
@@ -124,36 +111,38 @@ impl Shard {
         }
         // Another shard may keep the counters alive until the account is added again.
         self.count_usage(name);
-        let offline = self.accounts.remove(name).map(|account| account.offline);
-        for stream in offline.unwrap_or_default().keys() {
-            self.catalog.assignments().unassign(name, stream);
-        }
-        self.accounts_changed = true;
-        self.catalog.forget_account(name, self.shard);
-        out.unsubscribe(name, &api_subject(), Target::Api);
+        self.offline.remove_account(name, &self.catalog);
+        self.accounts.remove(name, out);
         Some(closing)
     }
 
-    /// The names of all accounts.
-    pub fn account_names(&self) -> Vec<String> {
-        self.accounts.keys().cloned().collect()
+    /// Whether these facts make a single server bring back the account's stored streams.
+    fn recovers(&self, facts: &AccountSpec) -> bool {
+        let is_running = self.accounts.get(&facts.name).is_some_and(|known| known.enabled)
+            || self.has_streams(&facts.name);
+        facts.limits.is_some() && !is_running && self.settings().clustered.is_none()
     }
 
-    /// Recounts the bytes of an account's streams on this shard, after its tiers or a stream's tier have changed. This
-    /// server holds one replica, whatever the configured replica count.
-    pub(crate) fn count_usage(&mut self, account: &str) {
+    /// Recounts the bytes of an account's streams on this shard, after its tiers have changed.
+    fn count_usage(&self, account: &str) {
         let Some(state) = self.accounts.get(account) else { return };
-        for tier in state.usage.tiers() {
-            tier.used.clear_on(self.shard);
+        state.usage.tiers().iter().for_each(|tier| tier.used.clear_on(self.shard));
+        for entry in self.streams.of_account(state) {
+            self.accounts.add_usage(account, entry.stream.config(), entry.used_bytes);
         }
-        for id in state.streams.values() {
-            let Some(entry) = self.streams.get_mut(id) else { continue };
-            let config = entry.stream.config();
-            let (storage, tier) = (config.storage, state.usage.tier(config.num_replicas));
-            let bytes = entry.stream.store().fast_state().bytes;
-            if let Some(tier) = tier {
-                tier.used.add_on(self.shard, storage, i64::try_from(bytes).unwrap_or(i64::MAX));
-            }
-        }
+    }
+
+    /// Whether streams of an account run here, or their files are being created.
+    pub fn has_streams(&self, account: &str) -> bool {
+        self.accounts.get(account).is_some_and(|state| !state.streams.is_empty())
+            || self.creations.of_account(account).next().is_some()
+    }
+
+    /// What opens this shard's streams of an account, if these facts would make it bring them back. In a cluster
+    /// the assignments decide that instead.
+    pub fn account_opener(&self, facts: &AccountSpec) -> Option<AccountOpener> {
+        let (name, limits) = (&facts.name, facts.limits.as_ref()?);
+        let opens = self.recovers(facts) && self.catalog.check_promise(name, limits).is_ok();
+        opens.then(|| AccountOpener::new(&self.catalog, &self.files, name, self.shard))?
     }
 }

@@ -1,10 +1,10 @@
 //! Requests about a whole account: its usage, lists of its streams, its purge.
 //!
-//! The shard that receives such a request validates it, gathers the data from all shards ([`Shard::gather`]), and
+//! The shard that receives such a request validates it, gathers the data from all shards ([`Exchange::gather`]), and
 //! then answers. It serves other requests meanwhile.
 
-use super::dispatch::{ApiResult, PendingRequest, Request, Served};
 use super::info::InfoOptions;
+use super::request::{ApiResult, PendingRequest, Request, Served};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::PageRequest;
 use crate::api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
@@ -12,9 +12,11 @@ use crate::config::StreamConfig;
 use crate::disk::hide_dir;
 use crate::shard::accounts::account::StreamSums;
 use crate::shard::assets::offline::{Listed, MixedPage};
+use crate::shard::catalog::Catalog;
 use crate::shard::commit::pending_replies::SyncTarget;
+use crate::shard::exchange::Exchange;
 use crate::shard::recovery::paths;
-use crate::shard::{Host, Level, Shard, StreamKey};
+use crate::shard::{Host, Level, Shard, ShardContext, StreamKey};
 use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,139 +39,104 @@ fn merged(parts: Vec<Listed>) -> Listed {
     all
 }
 
-impl Shard {
-    /// The reply is sent once all shards have replied.
-    pub(crate) fn account_info_request(
-        &mut self,
-        request: &Request<'_>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Served {
-        let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
-        self.gather(
-            waiting.bytes(),
-            move |shard, _, _| shard.stream_sums(&account),
-            move |engine, parts: Vec<StreamSums>, now, out| {
-                let info = engine.account_info_with(&waiting.account, &parts);
-                let outcome = info.ok_or_else(|| ErrorKind::NotEnabledForAccount.into());
-                waiting.respond(engine, outcome.map(|info| (info, None)), now, out);
-            },
-            now,
-            out,
-        );
-        Ok(None)
-    }
+pub(super) fn info(request: &Request<'_>, exchange: &mut Exchange) -> Served {
+    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
+    let sums = move |shard: &mut Shard, _, _: &mut dyn Host| {
+        let online =
+            shard.accounts.get(&account).into_iter().flat_map(|it| shard.streams.of_account(it));
+        let online = online.map(|entry| (entry.stream.config(), entry.consumers.len()));
+        let offline = shard.offline.of_account(&account).map(|it| (&it.config, it.consumers.len()));
+        StreamSums::of(online.chain(offline))
+    };
+    exchange.gather(pending.bytes(), sums, move |shard, parts, now, out| {
+        let info = shard.accounts.account_info_with(&pending.account, &parts);
+        let info = info.ok_or_else(|| ErrorKind::NotEnabledForAccount.into());
+        pending.respond(info.map(|info| (info, None)), &mut shard.context(now, out));
+    });
+    Ok(None)
+}
 
+pub(super) fn stream_names(
+    request: &Request<'_>,
+    page: PageRequest,
+    exchange: &mut Exchange,
+) -> Served {
+    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
+    let names =
+        move |shard: &mut Shard, _, _: &mut dyn Host| shard.streams_with(&account, &page.subject);
+    exchange.gather(pending.bytes(), names, move |shard, parts, now, out| {
+        let all = merged(parts);
+        let (page, part) = Page::of(&all, page.offset, NAMES_LIMIT);
+        let names: Vec<String> = part.iter().map(|(name, _)| name.clone()).collect();
+        let names = StreamNames { page, streams: (!names.is_empty()).then_some(names) };
+        pending.respond(Ok((names, None)), &mut shard.context(now, out));
+    });
+    Ok(None)
+}
+
+/// The shards are asked twice: for their names, which decide the page, and for that page's infos.
+pub(super) fn stream_list(
+    request: &Request<'_>,
+    page: PageRequest,
+    exchange: &mut Exchange,
+) -> Served {
+    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
+    let names =
+        move |shard: &mut Shard, _, _: &mut dyn Host| shard.streams_with(&account, &page.subject);
+    exchange.gather(pending.bytes(), names, move |shard, parts, _, _| {
+        let named = merged(parts).into_iter().map(|(name, it)| (name.clone(), it.map(|_| name)));
+        let page = MixedPage::of(named.collect(), page.offset, LIST_LIMIT);
+        list_page(pending, page, &mut shard.exchange);
+    });
+    Ok(None)
+}
+
+/// Gathers the infos of a page. A stream that was deleted since its name was gathered is left out.
+fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Exchange) {
+    let MixedPage { mut page, online, missing, offline } = page;
+    let account = pending.account.clone();
+    let bytes = pending.bytes() + online.iter().map(|name| name.len() + 24).sum::<usize>();
+    let infos = move |shard: &mut Shard, now, out: &mut dyn Host| {
+        let shown = InfoOptions { domain: true, ..InfoOptions::default() };
+        let info = |name: &String| {
+            let id = shard.hosted(&account, name)?;
+            shard.with_stream(id, now, out, |entry, cx| entry.stream_info(shown, cx))
+        };
+        online.iter().filter_map(info).collect::<Vec<_>>()
+    };
+    exchange.gather(bytes, infos, move |shard, parts, now, out| {
+        let mut infos: Vec<_> = parts.into_iter().flatten().collect();
+        infos.sort_by(|a, b| a.config.name.cmp(&b.config.name));
+        page.fit(infos.iter().map(|info| &info.config));
+        infos.truncate(page.limit);
+        let list = List { page, assets: BTreeMap::from([("streams", infos)]), missing, offline };
+        pending.respond(Ok((list, None)), &mut shard.context(now, out));
+    });
+}
+
+impl Shard {
     /// This shard's streams of an account whose subjects overlap `subject`, each with its id or offline reason.
     fn streams_with(&self, account: &str, subject: &str) -> Listed {
         let Some(state) = self.accounts.get(account) else { return Vec::new() };
         let collides = |own: &String| subjects_collide(own.as_bytes(), subject.as_bytes());
         let wanted =
             |config: &StreamConfig| subject.is_empty() || config.subjects.iter().any(collides);
-        let online = state.streams.values().filter_map(|id| Some((*id, self.streams.get(id)?)));
-        let online = online
-            .filter(|(_, entry)| wanted(entry.stream.config()))
-            .map(|(id, entry)| (entry.name.clone(), Ok(id)));
-        let offline = state.offline.iter().filter(|(_, stream)| wanted(&stream.config));
-        let offline = offline.map(|(name, stream)| (name.clone(), Err(stream.reason.clone())));
-        online.chain(offline).collect()
+        let online = self.streams.of_account(state).filter(|entry| wanted(entry.stream.config()));
+        let offline = self.offline.of_account(account).filter(|stream| wanted(&stream.config));
+        let offline =
+            offline.map(|stream| (stream.config.name.clone(), Err(stream.reason.clone())));
+        online.map(|entry| (entry.name.clone(), Ok(entry.id))).chain(offline).collect()
     }
 
-    /// Answers like [`Shard::account_info_request`].
-    pub(crate) fn stream_names(
-        &mut self,
-        request: &Request<'_>,
-        PageRequest { offset, subject }: PageRequest,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Served {
-        let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
-        self.gather(
-            waiting.bytes(),
-            move |shard, _, _| shard.streams_with(&account, &subject),
-            move |engine, parts, now, out| {
-                let all = merged(parts);
-                let (page, part) = Page::of(&all, offset, NAMES_LIMIT);
-                let names: Vec<String> = part.iter().map(|(name, _)| name.clone()).collect();
-                let names = StreamNames { page, streams: (!names.is_empty()).then_some(names) };
-                waiting.respond(engine, Ok((names, None)), now, out);
-            },
-            now,
-            out,
-        );
-        Ok(None)
-    }
-
-    /// Answers like [`Shard::account_info_request`]. The shards are asked twice: for their names, which
-    /// decide the page, and for the infos of that page.
-    pub(crate) fn stream_list(
-        &mut self,
-        request: &Request<'_>,
-        PageRequest { offset, subject }: PageRequest,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Served {
-        let (waiting, account) = (PendingRequest::new(request), request.account.to_owned());
-        self.gather(
-            waiting.bytes(),
-            move |shard, _, _| shard.streams_with(&account, &subject),
-            move |engine, parts, now, out| {
-                let named = merged(parts).into_iter();
-                let named = named.map(|(name, found)| (name.clone(), found.map(|_| name)));
-                let page = MixedPage::of(named.collect(), offset, LIST_LIMIT);
-                engine.list_page(waiting, page, now, out);
-            },
-            now,
-            out,
-        );
-        Ok(None)
-    }
-
-    /// Gathers the infos of a page. A stream that was deleted since its name was gathered is left out.
-    fn list_page(
-        &mut self,
-        waiting: PendingRequest,
-        page: MixedPage<String>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let MixedPage { mut page, online, missing, offline } = page;
-        let account = waiting.account.clone();
-        let bytes = waiting.bytes() + online.iter().map(|name| name.len() + 24).sum::<usize>();
-        self.gather(
-            bytes,
-            move |shard, now, _| {
-                let shown = InfoOptions { domain: true, ..InfoOptions::default() };
-                let info = |name: &String| {
-                    let id = shard.stream_id(&account, name)?;
-                    shard.stream_info(id, shown, now)
-                };
-                online.iter().filter_map(info).collect::<Vec<_>>()
-            },
-            move |engine, parts, now, out| {
-                let mut infos: Vec<_> = parts.into_iter().flatten().collect();
-                infos.sort_by(|a, b| a.config.name.cmp(&b.config.name));
-                page.fit(infos.iter().map(|info| &info.config));
-                infos.truncate(page.limit);
-                let assets = BTreeMap::from([("streams", infos)]);
-                let list = List { page, assets, missing, offline };
-                waiting.respond(engine, Ok((list, None)), now, out);
-            },
-            now,
-            out,
-        );
-    }
-
-    /// Removes all streams of an account and its directory; answers like [`Shard::account_info_request`]. An
+    /// Removes all streams of an account and its directory, and replies later. An
     /// unknown account has at most a directory.
     pub(crate) fn purge_account(
         &mut self,
         account: &str,
         request: &Request<'_>,
-        now: Timestamp,
         out: &mut dyn Host,
     ) -> Served {
-        let has_account = self.accounts.contains_key(account);
+        let has_account = self.accounts.get(account).is_some();
         let count = self.catalog.assignments().configs(account).count();
         let text = format!(
             "Purge request for account {account} (streams: {count}, hasAccount: {has_account})"
@@ -179,20 +146,24 @@ impl Shard {
         self.exchange.add_waiting(requester.bytes());
         let (account, origin) = (account.to_owned(), self.shard.index);
         let purge = Purge { account, requester, origin, outcome: Ok(()) };
-        self.on_shard(0, |engine, now, out| engine.purge_shard(purge, now, out), now, out);
+        self.exchange.send(0, |shard, now, out| shard.purge_shard(purge, now, out));
         Ok(None)
     }
 
     /// Deletes this shard's streams of an account, one in each turn. Then the next shard follows.
     fn purge_shard(&mut self, mut purge: Purge, now: Timestamp, out: &mut dyn Host) {
         // Streams that do not run yet would be missed.
-        let is_settled = self.check_not_opening(&purge.account);
+        let is_settled = check_not_opening(&self.catalog, &purge.account);
         let state = self.accounts.get(&purge.account).filter(|_| is_settled.is_ok());
         purge.outcome = purge.outcome.and(is_settled);
-        let names =
-            state.into_iter().flat_map(|state| state.streams.keys().chain(state.offline.keys()));
+        let names = state.into_iter().flat_map(|state| {
+            state
+                .streams
+                .keys()
+                .chain(self.offline.of_account(&purge.account).map(|it| &it.config.name))
+        });
         let mut names: Vec<String> =
-            names.chain(self.being_created(&purge.account)).cloned().collect();
+            names.chain(self.creations.of_account(&purge.account)).cloned().collect();
         names.reverse();
         self.purge_streams(purge, names, now, out);
     }
@@ -207,63 +178,48 @@ impl Shard {
         let Some(name) = names.pop() else {
             let next = self.shard.index + 1;
             if next < self.shard.count {
-                let resume = |engine: &mut Shard, now, out: &mut dyn Host| {
-                    engine.purge_shard(purge, now, out);
-                };
-                return self.on_shard(next, resume, now, out);
+                self.exchange.send(next, |shard, now, out| shard.purge_shard(purge, now, out));
+            } else {
+                self.exchange
+                    .send(purge.origin, |shard, now, out| shard.end_purge(purge, now, out));
             }
-            let origin = purge.origin;
-            return self.on_shard(
-                origin,
-                |engine, now, out| engine.end_purge(purge, now, out),
-                now,
-                out,
-            );
+            return self.run_exchange(now, out);
         };
         self.end_creation(StreamKey::new(&purge.account, &name), now, out);
-        let (id, offline) =
-            (self.stream_id(&purge.account, &name), self.delete_offline(&purge.account, &name));
-        let next = move |engine: &mut Shard, deleted: ApiResult<_>, _, _: &mut dyn Host| {
+        self.delete_by_name(&purge.account.clone(), &name, now, out, |shard, deleted, _, _| {
             // Another request may have deleted it first.
             let failure = deleted.err().filter(|error| !error.is(ErrorKind::StreamNotFound));
             purge.outcome = purge.outcome.and(failure.map_or(Ok(()), Err));
-            engine.in_next_turn(|engine, now, out| engine.purge_streams(purge, names, now, out));
-        };
-        match id {
-            Some(id) => self.delete_stream(id, next, now, out),
-            None => next(self, offline.transpose(), now, out),
-        }
+            shard.ready.push_call(|shard, now, out| shard.purge_streams(purge, names, now, out));
+        });
     }
 
     fn end_purge(&mut self, purge: Purge, now: Timestamp, out: &mut dyn Host) {
         let Purge { account, requester, outcome, .. } = purge;
         self.exchange.remove_waiting(requester.bytes());
-        let removed = outcome.and_then(|()| self.remove_account_directory(&account));
-        requester.respond(
-            self,
-            removed.map(|awaited| (Initiated { initiated: true }, awaited)),
-            now,
-            out,
-        );
+        let cx = &mut self.context(now, out);
+        let removed = outcome.and_then(|()| remove_account_directory(&account, cx));
+        requester.respond(removed.map(|awaited| (Initiated { initiated: true }, awaited)), cx);
     }
+}
 
-    fn check_not_opening(&self, account: &str) -> ApiResult<()> {
-        if self.catalog.is_opening(account) {
-            return Err(
-                ErrorKind::StreamGeneral.with("the streams of the account are being opened")
-            );
-        }
-        Ok(())
+fn check_not_opening(catalog: &Catalog, account: &str) -> ApiResult<()> {
+    if catalog.is_opening(account) {
+        return Err(ErrorKind::StreamGeneral.with("the streams of the account are being opened"));
     }
+    Ok(())
+}
 
-    /// Removes the directory of a purged account. It stays if a shard has created a stream since its part of
-    /// the purge: that stream's messages are acknowledged.
-    fn remove_account_directory(&mut self, account: &str) -> ApiResult<Option<SyncTarget>> {
-        self.check_not_opening(account)?;
-        let dir = paths::account(&self.settings.store_dir, account);
-        let hide = || hide_dir(&self.disk, &dir, paths::PURGED.as_ref());
-        let hidden = self.catalog.remove_unused_directories(account, hide).transpose();
-        let removal = hidden.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
-        Ok(removal.map(|removal| self.start_removal(account, Arc::new(removal))))
-    }
+/// Removes the directory of a purged account. It stays if a shard has created a stream since its part of
+/// the purge: that stream's messages are acknowledged.
+fn remove_account_directory(
+    account: &str,
+    cx: &mut ShardContext<'_>,
+) -> ApiResult<Option<SyncTarget>> {
+    check_not_opening(cx.catalog, account)?;
+    let dir = paths::account(&cx.settings.store_dir, account);
+    let hide = || hide_dir(cx.files.disk(), &dir, paths::PURGED.as_ref());
+    let hidden = cx.catalog.remove_unused_directories(account, hide).transpose();
+    let removal = hidden.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
+    Ok(removal.map(|removal| cx.start_removal(account, Arc::new(removal))))
 }

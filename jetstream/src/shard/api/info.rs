@@ -4,12 +4,11 @@ use crate::api::level;
 use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
 use crate::config::{Placement, RetentionPolicy};
 use crate::consumer::ConsumerInfo;
-use crate::shard::{ConsumerId, Host, Shard, StreamId};
+use crate::shard::{ConsumerId, ShardContext, StreamEntry};
 use crate::store::Store;
 use crate::store::filter::SubjectFilter;
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::types::StreamState;
-use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
 
 /// The optional parts of a stream's info.
@@ -40,84 +39,6 @@ pub struct StreamView {
     pub retention: RetentionPolicy,
 }
 
-impl Shard {
-    /// Sets what the next infos of a stream show of the cluster.
-    pub fn show_stream(&mut self, id: StreamId, view: StreamView) {
-        if let Some(entry) = self.streams.get_mut(&id) {
-            entry.cluster = Some(Box::new(view));
-        }
-    }
-
-    /// Sets what the next infos of a consumer show of the cluster.
-    pub fn show_consumer(&mut self, id: ConsumerId, cluster: ClusterInfo) {
-        if let Some(entry) = self.streams.consumer_mut(id) {
-            entry.cluster = Some(Box::new(cluster));
-        }
-    }
-
-    /// A stream with its state.
-    pub(crate) fn stream_info(
-        &mut self,
-        id: StreamId,
-        shown: InfoOptions,
-        now: Timestamp,
-    ) -> Option<StreamInfo<StreamSourceInfo>> {
-        let domain = self.settings.domain.clone().filter(|_| shown.domain);
-        let found = self.streams.get(&id).and_then(|entry| entry.cluster.as_deref());
-        let cluster = shown.cluster.then(|| match found {
-            Some(view) => view.cluster.clone(),
-            None => ClusterInfo {
-                name: self.settings.cluster.clone(),
-                leader: self.settings.server_name.clone(),
-                ..ClusterInfo::default()
-            },
-        });
-        let consumers = found.map_or_else(|| self.consumer_count(id), |view| view.consumers);
-        let alternates = found.map(|view| view.alternates.clone()).unwrap_or_default();
-        let entry = self.streams.get_mut(&id)?;
-        let mut config = entry.stream.config().clone();
-        if let Some(view) = &entry.cluster {
-            (config.placement, config.retention) = (view.placement.clone(), view.retention);
-        }
-        if shown.versions {
-            level::add_dynamic(&mut config.metadata);
-        }
-        Some(StreamInfo {
-            config,
-            created: entry.stream.created(),
-            state: StreamState { consumers, ..entry.stream.state() },
-            domain,
-            cluster,
-            mirror: entry.stream.mirror_info(now),
-            sources: entry.stream.sources_info(now),
-            alternates,
-            ts: now,
-            did_create: shown.did_create,
-        })
-    }
-
-    /// The number of a stream's consumers, except those of mirrors and sources.
-    fn consumer_count(&self, id: StreamId) -> u64 {
-        self.streams.get(&id).map_or(0, |entry| entry.public_count() as u64)
-    }
-
-    /// A consumer with its state.
-    pub(crate) fn consumer_info(
-        &mut self,
-        id: ConsumerId,
-        versions: bool,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<ConsumerInfo> {
-        let mut info = self.with_consumer(id, now, out, |entry, turn| entry.consumer.info(turn))?;
-        info.cluster = self.streams.consumer(id).and_then(|entry| entry.cluster.clone());
-        if versions && let Some(config) = &mut info.config {
-            level::add_dynamic(&mut config.metadata);
-        }
-        Some(info)
-    }
-}
-
 /// The message count of each subject that matches `filter`.
 pub(crate) fn subjects_of(store: &mut dyn Store, filter: &str) -> Vec<(String, u64)> {
     let totals = store.subjects_totals(filter.as_bytes()).unwrap_or_default();
@@ -136,5 +57,66 @@ pub(crate) fn filter_of(subject: &str) -> SubjectFilter {
         SubjectFilter::All
     } else {
         SubjectFilter::any([subject])
+    }
+}
+
+impl StreamEntry {
+    /// Sets what the next infos of a stream show of the cluster.
+    pub fn show_stream(&mut self, view: StreamView) {
+        self.cluster = Some(Box::new(view));
+    }
+
+    /// A stream with its state.
+    pub(crate) fn stream_info(
+        &self,
+        shown: InfoOptions,
+        cx: &ShardContext<'_>,
+    ) -> StreamInfo<StreamSourceInfo> {
+        let domain = cx.settings.domain.clone().filter(|_| shown.domain);
+        let found = self.cluster.as_deref();
+        let cluster = shown.cluster.then(|| match found {
+            Some(view) => view.cluster.clone(),
+            None => ClusterInfo {
+                name: cx.settings.cluster.clone(),
+                leader: cx.settings.server_name.clone(),
+                ..ClusterInfo::default()
+            },
+        });
+        let consumers = found.map_or(self.consumers.public_count() as u64, |view| view.consumers);
+        let alternates = found.map(|view| view.alternates.clone()).unwrap_or_default();
+        let mut config = self.stream.config().clone();
+        if let Some(view) = &self.cluster {
+            (config.placement, config.retention) = (view.placement.clone(), view.retention);
+        }
+        if shown.versions {
+            level::add_dynamic(&mut config.metadata);
+        }
+        StreamInfo {
+            config,
+            created: self.stream.created(),
+            state: StreamState { consumers, ..self.stream.state() },
+            domain,
+            cluster,
+            mirror: self.stream.mirror_info(cx.now),
+            sources: self.stream.sources_info(cx.now),
+            alternates,
+            ts: cx.now,
+            did_create: shown.did_create,
+        }
+    }
+
+    /// A consumer with its state.
+    pub(crate) fn consumer_info(
+        &mut self,
+        id: ConsumerId,
+        versions: bool,
+        cx: &mut ShardContext<'_>,
+    ) -> Option<ConsumerInfo> {
+        let mut info = self.with_consumer(id, cx, |entry, turn| entry.consumer.info(turn))?;
+        info.cluster = self.consumers.get(id).and_then(|entry| entry.cluster.clone());
+        if versions && let Some(config) = &mut info.config {
+            level::add_dynamic(&mut config.metadata);
+        }
+        Some(info)
     }
 }

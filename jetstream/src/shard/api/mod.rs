@@ -5,4 +5,5 @@ pub(crate) mod consumer;
 pub(crate) mod dispatch;
 pub(crate) mod info;
 pub(crate) mod overload;
+pub(crate) mod request;
 pub(crate) mod stream;

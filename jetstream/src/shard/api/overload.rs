@@ -1,13 +1,14 @@
 //! Dropping messages and requests when more arrive at once than may wait.
 //!
-//! The limits count what waited together: everything dispatched to a shard at the same time, or as one backlog
-//! ([`Shard::set_backlog`]). A stream has limits only where the operator set them, because the shard's inbox is
-//! bounded already: it pauses clients, and refuses what routes and gateways bring. Requests always have limits; here
-//! those within the limit are served, where the reference drops these too.
+//! The limits count what waited together: everything dispatched to a shard at the same time, or as
+//! one backlog ([`Shard::set_backlog`](crate::shard::Shard::set_backlog)). A stream has limits only
+//! where the operator set them, because the shard's inbox is bounded already: it pauses clients,
+//! and refuses what routes and gateways bring. Requests always have limits; here those within the
+//! limit are served, where the reference drops these too.
 
 use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::shard::advisory::DroppedRequests;
-use crate::shard::{Host, Incoming, Settings, Shard, StreamEntry};
+use crate::shard::{Incoming, Settings, StreamEntry};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
@@ -68,6 +69,8 @@ impl RequestBurst {
 }
 
 /// The current bursts of requests, and how many requests were dropped.
+///
+/// Invariant: each dropped request is reported once.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     /// When the driver took the messages that it is handing in, if it needs several turns for them.
@@ -89,6 +92,51 @@ impl Requests {
     pub(crate) fn arrival(&self, now: Timestamp) -> Timestamp {
         self.backlog.unwrap_or(now)
     }
+
+    pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
+        self.backlog = taken;
+    }
+
+    /// Counts a request against the queue limits. Returns whether to serve it. One that needs all
+    /// shards is dropped unless the shard `can_gather`.
+    pub fn takes(
+        &mut self,
+        account: &str,
+        call: &Call<'_>,
+        can_gather: bool,
+        settings: &Settings,
+        now: Timestamp,
+    ) -> bool {
+        let now = self.arrival(now);
+        let (burst, max, dropped) = if is_question(call) {
+            (&mut self.questions, settings.info_queue_limit, &mut self.dropped_questions)
+        } else {
+            (&mut self.changes, settings.request_queue_limit, &mut self.dropped_changes)
+        };
+        let spans_shards = matches!(call, Call::AccountInfo | Call::StreamNames | Call::StreamList);
+        let takes = burst.takes(account, max, now) && (can_gather || !spans_shards);
+        *dropped += u64::from(!takes);
+        takes
+    }
+
+    /// When dropped requests must be reported.
+    pub fn deadline(&self) -> Option<Timestamp> {
+        let changes = (self.dropped_changes > 0).then_some(self.changes.all.at);
+        let questions = (self.dropped_questions > 0).then_some(self.questions.all.at);
+        // One advisory reports a whole backlog.
+        changes.into_iter().chain(questions).min().filter(|_| self.backlog.is_none())
+    }
+
+    pub(in crate::shard) fn take_dropped(
+        &mut self,
+    ) -> impl Iterator<Item = DroppedRequests> + use<> {
+        let dropped = [
+            ("JetStream API queue", std::mem::take(&mut self.dropped_changes)),
+            ("JetStream API info queue", std::mem::take(&mut self.dropped_questions)),
+        ];
+        let dropped = dropped.into_iter().filter(|(_, count)| *count > 0);
+        dropped.map(|(queue, count)| DroppedRequests { queue, count })
+    }
 }
 
 /// Whether a request is an info or list request.
@@ -100,52 +148,6 @@ fn is_question(call: &Call<'_>) -> bool {
         }
         Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info),
         _ => false,
-    }
-}
-
-impl Shard {
-    /// The messages that follow were all taken from the inbox at `taken`, and count together against the queue
-    /// limits however many turns they take. `None` ends that.
-    pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
-        self.requests.backlog = taken;
-    }
-
-    /// Counts a request against the queue limits. Returns whether to serve it.
-    pub fn takes_request(&mut self, account: &str, call: &Call<'_>, now: Timestamp) -> bool {
-        let now = self.requests.arrival(now);
-        let requests = &mut self.requests;
-        let (burst, max, dropped) = if is_question(call) {
-            let max = self.settings.info_queue_limit;
-            (&mut requests.questions, max, &mut requests.dropped_questions)
-        } else {
-            let max = self.settings.request_queue_limit;
-            (&mut requests.changes, max, &mut requests.dropped_changes)
-        };
-        let spans_shards = matches!(call, Call::AccountInfo | Call::StreamNames | Call::StreamList);
-        let takes = burst.takes(account, max, now) && !(spans_shards && self.exchange.is_full());
-        *dropped += u64::from(!takes);
-        takes
-    }
-
-    /// When dropped requests must be reported.
-    pub(crate) fn drops_deadline(&self) -> Option<Timestamp> {
-        let requests = &self.requests;
-        let changes = (requests.dropped_changes > 0).then_some(requests.changes.all.at);
-        let questions = (requests.dropped_questions > 0).then_some(requests.questions.all.at);
-        // One advisory tells of a whole backlog.
-        changes.into_iter().chain(questions).min().filter(|_| requests.backlog.is_none())
-    }
-
-    /// Reports dropped requests.
-    pub(crate) fn report_drops(&mut self, now: Timestamp, out: &mut dyn Host) {
-        let requests = &mut self.requests;
-        let dropped = [
-            ("JetStream API queue", std::mem::take(&mut requests.dropped_changes)),
-            ("JetStream API info queue", std::mem::take(&mut requests.dropped_questions)),
-        ];
-        for (queue, count) in dropped.into_iter().filter(|(_, count)| *count > 0) {
-            self.advise_dropped(DroppedRequests { queue, count }, now, out);
-        }
     }
 }
 
@@ -167,5 +169,26 @@ impl StreamEntry {
             self.stream.dropped(&message.reply);
         }
         takes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backlog_counts_as_one_burst_and_is_reported_once_at_its_end() {
+        let settings = Settings { info_queue_limit: 2, ..Settings::new("/js", 1, 1) };
+        let (mut requests, at) = (Requests::default(), Timestamp::from_nanos);
+        requests.set_backlog(Some(at(1)));
+        let mut takes =
+            |account, time| requests.takes(account, &Call::AccountInfo, true, &settings, at(time));
+        assert_eq!((1..=5).filter(|time| takes("A", *time)).count(), 2);
+        assert!(takes("B", 6), "another account is spared");
+        assert_eq!(requests.deadline(), None);
+        requests.set_backlog(None);
+        assert_eq!(requests.deadline(), Some(at(1)));
+        assert!(requests.take_dropped().map(|dropped| dropped.count).eq([3]));
+        assert_eq!(requests.deadline(), None);
     }
 }

@@ -4,24 +4,31 @@
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::responses::Response;
 use crate::api::subjects::{Call, StreamCall};
-use crate::config::{ConsumerConfig, StreamConfig};
+use crate::config::{ConsumerConfig, StorageType, StreamConfig, StreamMeta};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{AlwaysInterested, Consumer, ConsumerInfo};
 use crate::headers;
-use crate::shard::api::dispatch::{CompletedRequest, Requester};
 use crate::shard::api::info::InfoOptions;
-use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
-use crate::shard::recovery::files::open_consumer;
+use crate::shard::api::request::{CompletedRequest, Requester};
+use crate::shard::assets::create::NewStream;
+use crate::shard::commit::pending_replies::{PendingReplies, PendingReply, SyncTarget};
+use crate::shard::recovery::files::{Opened, open_consumer};
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;
-use crate::shard::{AssetId, ConsumerId, Handover, Host, Level, Shard, StreamId, StreamKey};
+use crate::shard::{
+    AssetId, ConsumerId, Handover, Host, Level, Shard, ShardContext, StreamEntry, StreamId,
+    StreamKey,
+};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::{Limits, raises_age};
 use crate::stream::Action;
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 
 /// Where to send the reply to a request.
 #[derive(Clone, Copy, Debug)]
@@ -57,40 +64,6 @@ pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) ->
 }
 
 impl Shard {
-    /// The accounts and names of the streams that run here.
-    pub fn hosted_streams(&self) -> Vec<StreamKey> {
-        let of_account = |(account, state): (&String, &crate::shard::Account)| {
-            state.streams.keys().map(|name| StreamKey::new(account, name)).collect::<Vec<_>>()
-        };
-        self.accounts.iter().flat_map(of_account).collect()
-    }
-
-    /// Whether streams of an account run here, or their files are being created.
-    pub fn has_streams(&self, account: &str) -> bool {
-        self.accounts.get(account).is_some_and(|state| !state.streams.is_empty())
-            || self.being_created(account).next().is_some()
-    }
-
-    /// Whether a consumer's info must wait for a task that counts its messages.
-    pub fn is_counting(&self, id: ConsumerId) -> bool {
-        self.streams.consumer(id).is_some_and(|entry| entry.consumer.wanted_count().is_some())
-    }
-
-    /// When a consumer was created.
-    pub fn consumer_created(&self, id: ConsumerId) -> Option<Timestamp> {
-        Some(self.streams.consumer(id)?.consumer.created().to_timestamp())
-    }
-
-    /// The id of a stream that this server has.
-    pub fn hosted(&self, account: &str, stream: &str) -> Option<StreamId> {
-        self.stream_id(account, stream)
-    }
-
-    /// The id of a consumer that this server has.
-    pub fn hosted_consumer(&self, stream: StreamId, consumer: &str) -> Option<ConsumerId> {
-        self.streams.get(&stream)?.consumer_ids.get(consumer).copied()
-    }
-
     /// Creates a stream, or opens the one stored by an earlier run. Its consumers are hosted separately. A replica
     /// stays idle until the cluster drives it. Returns the stream's id, and whether it is new.
     ///
@@ -105,20 +78,20 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(StreamId, bool), ApiError> {
-        if self.is_created_ahead(account, &config.name) {
-            let opened = self.take_opened(account, &config.name);
-            let store = opened.and_then(|mut opened| opened.take_stream(account, &config));
-            let (store, at) = (store.unwrap_or(Err(StoreError::Closed)), created.to_timestamp());
-            return Ok((
-                self.add_new_stream(account, config, at, store, is_replica, now, out)?,
-                true,
-            ));
+        let at = created.to_timestamp();
+        let new = |config| NewStream { account, config, created: at, is_replica };
+        let key = StreamKey::new(account, &config.name);
+        if self.openings.created(&key).is_some() {
+            let store =
+                self.openings.take(&key).and_then(|mut it| it.take_stream(account, &config));
+            let store = store.unwrap_or(Err(StoreError::Closed));
+            return Ok((self.add_new_stream(new(config), store, now, out)?, true));
         }
-        let dir = paths::stream(&self.settings.store_dir, account, &config.name);
-        let found = self.disk.exists(&dir).then(|| self.files().find_stream(account, &dir));
+        let dir = self.files.stream_dir(account, &config.name);
+        let found = self.files.disk().exists(&dir).then(|| self.files.find_stream(account, &dir));
         // Files that cannot be read may be this stream's, and must not be replaced.
         let has_messages =
-            || self.disk.list(&dir.join("msgs")).is_ok_and(|blocks| !blocks.is_empty());
+            || self.files.disk().list(&dir.join("msgs")).is_ok_and(|blocks| !blocks.is_empty());
         let found = match found {
             Some(Err(error)) if has_messages() => {
                 return Err(ErrorKind::StreamCreate.with(error.trim()));
@@ -131,56 +104,197 @@ impl Shard {
         };
         let Some(found) = found.filter(|found| is_same(&found.meta)) else {
             // Remove the leftovers of another stream of that name.
-            if self.disk.metadata(&dir).is_ok_and(|found| found.is_dir) {
-                self.discard_dir(account, &dir)
+            if self.files.disk().metadata(&dir).is_ok_and(|found| found.is_dir) {
+                self.context(now, out)
+                    .discard_dir(account, &dir)
                     .map_err(|error| ErrorKind::StreamCreate.with(error))?;
             }
             self.catalog.assignments().assign(account, &config);
-            let id = self.open_new_stream(
-                account,
-                config,
-                created.to_timestamp(),
-                is_replica,
-                now,
-                out,
-            )?;
-            return Ok((id, true));
+            let new = new(config);
+            let store = self.store_creator(&new, now)();
+            return Ok((self.add_new_stream(new, store, now, out)?, true));
         };
-        let mut opened = self.take_opened(account, &config.name).unwrap_or_default();
+        let mut opened = self.openings.take(&key).unwrap_or_default();
         let store = opened.take_stream(account, &config);
         let store = store
-            .unwrap_or_else(|| self.files().reopen(account, &found.meta, &config, is_replica, now));
+            .unwrap_or_else(|| self.files.reopen(account, &found.meta, &config, is_replica, now));
         let store = store.map_err(|error| {
             let text = format!("Error recreating stream '{account} > {}': {error}", config.name);
             out.log(Level::Error, &text);
             ErrorKind::StreamCreate.with(error)
         })?;
-        let created = created.to_timestamp();
         let ids = opened.take_ids(account, &config.name);
-        let id = self.add_replica(account, config, created, (store, ids), is_replica, now, out);
-        if !is_replica {
-            self.finish_batches(id, &dir, now, out);
-        }
+        let id = self.add_stream(new(config), (store, ids), now, out, |entry, cx| {
+            if !is_replica {
+                entry.finish_batches(&dir, cx);
+            }
+        });
         Ok((id, false))
     }
 
-    /// Suspends an unreplicated stream that was opened from its files until [`Shard::begin_hosted_stream`], so that
-    /// its consumers can be opened in several turns.
-    pub fn suspend_hosted_stream(&mut self, id: StreamId) {
-        self.suspend(id, Phase::Starting);
+    /// Deletes a stream with its consumers, if it runs here, and answers `requested` once that is durable. Many
+    /// consumers take several turns; the stream cannot apply anything meanwhile.
+    pub fn remove_hosted_stream(
+        &mut self,
+        id: Option<StreamId>,
+        requested: Option<ReplyTo<'_>>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let requested =
+            requested.map(|requested| (requested.account.to_owned(), requested.reply.to_owned()));
+        let announce = move |shard: &mut Shard, deleted, _, out: &mut dyn Host| {
+            let requested = requested.as_ref().map(|(account, reply)| ReplyTo { account, reply });
+            let call = Call::Stream { stream: "", call: StreamCall::Delete };
+            announce_removal(&call, deleted, requested, &mut shard.replies, out);
+        };
+        match id {
+            Some(id) => self.delete_stream(id, announce, now, out),
+            None => announce(self, Ok(None), now, out),
+        }
     }
 
-    /// Whether a stream is suspended in that way.
-    pub fn is_starting(&self, id: StreamId) -> bool {
-        self.streams.get(&id).is_some_and(|entry| entry.phase() == Phase::Starting)
+    /// Deletes a consumer, if it runs here, and answers `requested` once that is durable.
+    pub fn remove_hosted_consumer(
+        &mut self,
+        id: Option<ConsumerId>,
+        requested: Option<ReplyTo<'_>>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let (entry, mut cx) = self.split(id, now, out);
+        let awaited = entry.zip(id).and_then(|(entry, id)| {
+            let name = entry.consumers.get(id)?.consumer.name().to_owned();
+            entry.remove_consumer(id, &mut cx);
+            // A replica may have files from the time when it was unreplicated.
+            cx.files.remove_stored_consumer(&entry.account, &entry.name, &name, cx.out);
+            let dir = cx.files.stream_dir(&entry.account, &entry.name);
+            Some(cx.keep_removed(&entry.account, paths::consumers(&dir)))
+        });
+        let call = crate::api::subjects::ConsumerCall::Delete;
+        let call = Call::Consumer { stream: "", consumer: "", call };
+        announce_removal(&call, Ok(awaited), requested, &mut self.replies, out);
     }
 
-    /// Lets an unreplicated stream that was opened from its files start its work, once its consumers run: an
-    /// interest stream removes what no consumer needs.
-    pub fn begin_hosted_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        self.begin_stream(id, now, out);
+    /// Has a task open or create the files of an assigned stream, for [`Shard::host_stream`].
+    /// Returns whether the caller must wait for it
+    /// ([`Openings::is_opening`](crate::shard::Openings::is_opening)), and then call again.
+    pub fn open_ahead(
+        &mut self,
+        account: &str,
+        config: &StreamConfig,
+        created: DateTime,
+        is_replica: bool,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> bool {
+        let key = StreamKey::new(account, &config.name);
+        let dir = self.files.stream_dir(account, &config.name);
+        // A reset of the meta state forgets the change for which the files were created.
+        let is_stale = |meta: &StreamMeta| meta.created != created || meta.config != *config;
+        if self.openings.created(&key).is_some_and(is_stale) {
+            self.close_opened(account, &config.name, now, out);
+        }
+        if self.openings.contains(&key) {
+            return self.openings.is_opening(account, &config.name);
+        }
+        if config.storage == StorageType::Memory || self.hosted(account, &config.name).is_some() {
+            return false;
+        }
+        let (owner, wanted) = (account.to_owned(), config.clone());
+        if !self.files.disk().exists(&dir) {
+            self.catalog.assignments().assign(account, config);
+            let meta = StreamMeta { created, config: config.clone() };
+            let (config, created) = (config.clone(), created.to_timestamp());
+            let create =
+                self.store_creator(&NewStream { account, config, created, is_replica }, now);
+            self.openings.open(key, Some(meta), &mut self.jobs, move || {
+                Opened::stream(&owner, wanted, create(), now)
+            });
+            return true;
+        }
+        let files = self.files.while_serving();
+        self.openings.open(key, None, &mut self.jobs, move || {
+            let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
+            // `host_stream` deals with files that are unreadable, or belong to another stream of this name.
+            let Some(meta) =
+                found.filter(|meta| meta.created.to_timestamp() == created.to_timestamp())
+            else {
+                return Opened::default();
+            };
+            let store = files.reopen(&owner, &meta, &wanted, is_replica, now);
+            Opened::stream(&owner, wanted, store, now)
+        });
+        true
     }
 
+    /// Drops what tasks have prepared for a change of a stream's assignment, if the change has not used it.
+    pub fn close_opened(
+        &mut self,
+        account: &str,
+        stream: &str,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        let is_new = self.openings.is_created_ahead(account, stream);
+        if self.openings.take(&StreamKey::new(account, stream)).is_some() && is_new {
+            // If this fails, the directory is an orphan.
+            let dir = self.files.stream_dir(account, stream);
+            let _ = self.context(now, out).discard_dir(account, &dir);
+            self.catalog.assignments().unassign(account, stream);
+        }
+        if let Some(entry) = self.hosted(account, stream).and_then(|id| self.streams.get_mut(id)) {
+            entry.saving.forget_result();
+        }
+    }
+
+    /// The stored configuration of a stream, if it can be read.
+    pub fn stored_stream(&self, account: &str, stream: &str) -> Option<StreamMeta> {
+        if let Some(meta) = self.openings.created(&StreamKey::new(account, stream)) {
+            return Some(meta.clone());
+        }
+        let dir = Some(self.files.stream_dir(account, stream))
+            .filter(|dir| self.files.disk().exists(dir))?;
+        Some(self.files.find_stream(account, &dir).ok()?.meta)
+    }
+
+    /// The consumers of a stream that are stored or run here, without those of mirrors and sources.
+    pub fn consumer_names_of(&self, account: &str, stream: &str) -> BTreeSet<String> {
+        let running = self.hosted(account, stream).and_then(|id| self.streams.get(id));
+        let running = running.into_iter().flat_map(|entry| entry.consumers.public());
+        let running = running.map(|consumer| consumer.name().to_owned());
+        let dir = paths::consumers(&self.files.stream_dir(account, stream));
+        self.files.subdirectories(&dir).chain(running).collect()
+    }
+
+    /// Moves the directory of a stream that does not run to `to`. The stream [is
+    /// opening](crate::shard::Openings::is_opening) until a task has made that durable: a power
+    /// loss must not undo the move when another stream has taken its place.
+    ///
+    /// # Errors
+    /// When it cannot be renamed. A failure of the task is logged.
+    pub fn move_stored_stream(
+        &mut self,
+        account: &str,
+        stream: &str,
+        to: &Path,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> io::Result<()> {
+        let (disk, parent) = (self.files.disk().clone(), to.parent().unwrap_or(to).to_owned());
+        disk.create_dir_all(&parent)?;
+        disk.rename(&self.files.stream_dir(account, stream), to)?;
+        self.close_opened(account, stream, now, out);
+        let sync = move || {
+            let failed = disk.sync_dir(&parent).err();
+            Vec::from_iter(failed.map(|e| format!("Could not sync {}: {e}", parent.display())))
+        };
+        self.openings.close(StreamKey::new(account, stream), &mut self.jobs, sync);
+        Ok(())
+    }
+}
+
+impl StreamEntry {
     /// Applies a committed configuration to a stream. A task does that for one that is large or in files: the result
     /// is then `false`, and the call must be repeated once the stream [`can_apply`](Shard::can_apply).
     /// The store of a replica that `stays_replicated` keeps its [`Limits`] until its log changes them.
@@ -189,25 +303,23 @@ impl Shard {
     /// When its store fails.
     pub fn change_hosted_stream(
         &mut self,
-        id: StreamId,
         config: StreamConfig,
         stays_replicated: bool,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) -> Result<bool, ApiError> {
-        let entry = self.streams.get_mut(&id).ok_or(ErrorKind::StreamNotFound)?;
-        if let Some(error) = entry.failed_update.take() {
+        if let Some(error) = self.failed_update.take() {
             return Err(ErrorKind::StreamUpdate.with(error));
         }
-        let old = entry.stream.config();
-        let in_force = entry.stream.limits_in_force();
-        let follows_log = stays_replicated && entry.stream.is_replicated();
+        let old = self.stream.config();
+        let in_force = self.stream.limits_in_force();
+        let follows_log = stays_replicated && self.stream.is_replicated();
         let limits = if follows_log { in_force } else { Limits::of(&config) };
         if *old == config && limits == in_force {
             return Ok(true);
         }
         let wanted = limits.applied_to(&config);
-        let expires_first = follows_log && entry.stream.leads() && raises_age(old, &config);
+        let expires_first = follows_log && self.stream.leads() && raises_age(old, &config);
+        let now = cx.now;
         let update = move |store: &mut dyn Store| {
             if expires_first {
                 // An update expires what is due, which a follower's timer may have done already.
@@ -217,20 +329,18 @@ impl Shard {
             // A replica may not sync for minutes, and recovery expires by the age that it finds.
             if follows_log { store.sync().map(drop) } else { Ok(()) }
         };
-        if !entry.changes_slowly() || entry.is_busy() {
-            let updated = update(entry.stream.store());
-            self.adopt_config(id, config, now, out);
+        if !self.changes_slowly() || self.is_busy() {
+            let updated = update(self.stream.store());
+            self.adopt_config(config, cx);
             return updated.map(|()| true).map_err(|error| ErrorKind::StreamUpdate.with(error));
         }
         self.spawn_on_store(
-            id,
-            self.cost_by_size(id),
+            self.cost_by_size(),
             update,
-            move |engine, updated: StoreResult<()>, now, out| {
-                engine.adopt_config(id, config, now, out);
-                if let Some(entry) = engine.streams.get_mut(&id) {
-                    entry.failed_update = updated.err();
-                }
+            cx,
+            move |entry, updated: StoreResult<()>, cx| {
+                entry.adopt_config(config, cx);
+                entry.failed_update = updated.err();
             },
         );
         Ok(false)
@@ -238,7 +348,7 @@ impl Shard {
 
     /// Creates a consumer, opens the one stored by an earlier run, or updates the running one. A replica stays idle
     /// until the cluster drives it. Returns the consumer's id.
-    /// A consumer that has no state on this server yet starts with `initial`. [`Shard::convert_consumer`] must follow
+    /// A consumer that has no state on this server yet starts with `initial`. [`StreamEntry::convert_consumer`] must follow
     /// unless the consumer stays in its group.
     ///
     /// A task creates a consumer that must search a large stream: the result is then `None`, and the call must be repeated
@@ -246,54 +356,48 @@ impl Shard {
     ///
     /// # Errors
     /// When its files cannot be created or read, or the update is not allowed.
-    #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
     pub fn host_consumer(
         &mut self,
-        stream: StreamId,
         name: &str,
         config: ConsumerConfig,
         created: DateTime,
         is_replica: bool,
         initial: Option<ConsumerState>,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) -> Result<Option<ConsumerId>, ApiError> {
-        if let Some(id) = self.hosted_consumer(stream, name) {
-            if let Some(entry) = self.streams.consumer_mut(id)
+        if let Some(id) = self.consumers.id_of(name) {
+            if let Some(entry) = self.consumers.get_mut(id)
                 && entry.handover == Handover::Created
             {
                 entry.handover = Handover::None;
-                self.pump_consumer(id, now, out);
+                self.pump_consumer(id, cx);
             }
-            if self.streams.consumer(id).is_some_and(|entry| *entry.consumer.config() != config) {
-                self.change_consumer(id, config, Consumer::follow_config, now, out)?;
-                if self.streams.consumer(id).is_some_and(|entry| entry.consumer.is_replica()) {
-                    self.store_replica_config(id, now, out);
+            if self.consumers.get(id).is_some_and(|entry| *entry.consumer.config() != config) {
+                self.change_consumer(id, config, Consumer::follow_config, cx)?;
+                if self.consumers.get(id).is_some_and(|entry| entry.consumer.is_replica()) {
+                    self.store_replica_config(id, cx);
                 }
             }
             return Ok(Some(id));
         }
-        let not_found = || ApiError::from(ErrorKind::StreamNotFound);
-        let entry = self.streams.get_mut(&stream).ok_or_else(not_found)?;
-        if let Some(error) = entry.failed_update.take() {
-            return Err(not_created(name, &error, out));
+        if let Some(error) = self.failed_update.take() {
+            return Err(not_created(name, &error, cx.out));
         }
         // A stream that rests is starting, and its consumers are not asked for again.
         let is_slow = !is_replica
-            && !entry.is_busy()
-            && !Consumer::starts_quickly(&config, entry.stream.store());
-        let can_lend = entry.can_lend_to_reader();
-        let (account, parent) = (entry.account.clone(), entry.name.clone());
-        let storage = entry.stream.config().storage;
-        let stored = self.stored_consumer(&account, &parent, name);
+            && !self.is_busy()
+            && !Consumer::starts_quickly(&config, self.stream.store());
+        let can_lend = self.can_lend_to_reader();
+        let storage = self.stream.config().storage;
+        let stored = cx.files.stored_consumer(&self.account, &self.name, name);
         // The reference writes no time for some consumers.
         let is_same = |at: DateTime| at.is_zero() || at.to_timestamp() == created.to_timestamp();
         let is_there = stored.as_ref().is_some_and(|stored| is_same(stored.created));
         if stored.is_some() && !is_there {
-            self.remove_stored_consumer(&account, &parent, name, out);
+            cx.files.remove_stored_consumer(&self.account, &self.name, name, cx.out);
         }
-        let directory = self.consumer_directory(stream).ok_or_else(not_found)?;
-        let mut found = self.new_consumer(stream, name, created, now).ok_or_else(not_found)?;
+        let directory = self.consumer_directory(cx);
+        let mut found = self.new_consumer(name, created, cx).ok_or(ErrorKind::StreamNotFound)?;
         (found.recovering, found.asleep) = (is_there && !is_replica, is_replica);
         if is_slow && !is_there && initial.is_none() {
             if !can_lend {
@@ -304,14 +408,7 @@ impl Shard {
                 let own = open_consumer(&directory, storage, &name, created, config)?;
                 found.start(store, own, &AlwaysInterested)
             };
-            self.spawn_on_store(
-                stream,
-                self.cost_by_size(stream),
-                create,
-                move |engine, made, now, out| {
-                    engine.add_created(stream, made, now, out);
-                },
-            );
+            self.spawn_on_store(self.cost_by_size(), create, cx, StreamEntry::add_created);
             return Ok(None);
         }
         let open = || open_consumer(&directory, storage, name, created, config.clone());
@@ -321,7 +418,6 @@ impl Shard {
             earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
         let opened =
             if is_replica { ConsumerStore::in_memory(name, config.clone()) } else { open() };
-        let store = &mut self.streams.get_mut(&stream).ok_or_else(not_found)?.stream;
         // No log has the initial state of a replica, so its files must.
         let saves = is_replica && earlier.is_none() && initial.is_some();
         let made = opened.and_then(|mut own| {
@@ -329,49 +425,40 @@ impl Shard {
             if is_replica {
                 committed = earlier.or(initial);
             } else if let Some(state) = initial.filter(|_| !own.has_state()) {
-                own.force_update(state, now)?;
+                own.force_update(state, cx.now)?;
             }
-            let mut made = found.start(store.store(), own, &AlwaysInterested)?;
+            let mut made = found.start(self.stream.store(), own, &AlwaysInterested)?;
             committed.map_or(Ok(()), |state| made.restore_committed(state))?;
             Ok(made)
         });
-        let added = made.and_then(|made| self.add_consumer(stream, made, now, out));
-        let id = added.map_err(|error| not_created(name, &error, out))?;
-        if let Some(entry) = self.streams.consumer_mut(id).filter(|_| saves) {
+        let added = made.map(|made| self.add_consumer(made, Handover::None, cx));
+        let id = added.map_err(|error| not_created(name, &error, cx.out))?;
+        if let Some(entry) = self.consumers.get_mut(id).filter(|_| saves) {
             entry.handover = Handover::Unsaved;
         }
         if is_replica && !saves && stored.is_none_or(|stored| !is_there || stored.config != config)
         {
-            self.store_replica_config(id, now, out);
+            self.store_replica_config(id, cx);
         }
         Ok(Some(id))
     }
 
-    /// Adds the consumer that a task of [`Shard::host_consumer`] has created. That happens at once, so that it misses
+    /// Adds the consumer that a task of [`StreamEntry::host_consumer`] has created. That happens at once, so that it misses
     /// no change of its stream.
-    fn add_created(
-        &mut self,
-        stream: StreamId,
-        made: StoreResult<Consumer>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        self.notify_ready(stream);
-        if self.streams.get(&stream).is_none_or(|entry| entry.phase() == Phase::Ending) {
+    fn add_created(&mut self, made: StoreResult<Consumer>, cx: &mut ShardContext<'_>) {
+        self.notify_ready(cx);
+        if self.phase() == Phase::Ending {
             return;
         }
-        let added =
-            made.and_then(|made| self.add_consumer_as(stream, made, Handover::Created, now, out));
-        if let Some(entry) = self.streams.get_mut(&stream) {
-            entry.failed_update = added.err();
-            entry.owe_turn();
-        }
+        let added = made.map(|made| self.add_consumer(made, Handover::Created, cx));
+        self.failed_update = added.err();
+        self.owe_turn();
     }
 
     /// A stream that this server has, as lists show it.
-    pub fn listed_stream(&mut self, id: StreamId, now: Timestamp) -> Option<Vec<u8>> {
+    pub fn listed_stream(&mut self, cx: &mut ShardContext<'_>) -> Option<Vec<u8>> {
         let shown = InfoOptions { cluster: true, ..InfoOptions::default() };
-        let info = self.stream_info(id, shown, now)?;
+        let info = self.stream_info(shown, cx);
         crate::gojson::to_vec(&info).ok()
     }
 
@@ -379,10 +466,9 @@ impl Shard {
     pub fn listed_consumer(
         &mut self,
         id: ConsumerId,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) -> Option<Vec<u8>> {
-        let info = self.consumer_info(id, false, now, out)?;
+        let info = self.consumer_info(id, false, cx)?;
         crate::gojson::to_vec(&info).ok()
     }
 
@@ -394,28 +480,21 @@ impl Shard {
         requested: ReplyTo<'_>,
         announcement: Announcement,
         request: (&str, &dyn Requester),
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) {
         let is_new = announcement == Announcement::Created;
-        let Some(stream) = self.stream_of(id) else { return };
-        let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) else {
-            return;
-        };
         let (call, json, awaited) = match id {
-            AssetId::Stream(id) => {
+            AssetId::Stream(_) => {
                 let shown = InfoOptions {
                     versions: true,
                     cluster: true,
                     did_create: is_new,
                     ..InfoOptions::default()
                 };
-                let Some(info) = self.stream_info(id, shown, now) else { return };
-                if let Some(replica) =
-                    self.replica(id).filter(|stream| is_new && stream.is_replicated())
-                {
-                    replica.advise(Action::Create, now);
-                    self.pump_stream(id, now, out);
+                let info = self.stream_info(shown, cx);
+                if is_new && self.stream.is_replicated() {
+                    self.stream.advise(Action::Create, cx.now);
+                    self.pump_stream(cx);
                 }
                 let is_update = announcement == Announcement::Updated;
                 let call = if is_update { StreamCall::Update } else { StreamCall::Create };
@@ -423,16 +502,14 @@ impl Shard {
                 (
                     call,
                     Response { kind: call.response_type(), error: None, body: info }.to_json(),
-                    SyncTarget::Stream(id),
+                    SyncTarget::Stream,
                 )
             }
             AssetId::Consumer(id) => {
-                self.with_consumer(id, now, out, |entry, turn| {
-                    entry.consumer.reset_for_source(turn)
-                });
-                let Some(mut info) = self.consumer_info(id, true, now, out) else { return };
+                self.with_consumer(id, cx, |entry, turn| entry.consumer.reset_for_source(turn));
+                let Some(mut info) = self.consumer_info(id, true, cx) else { return };
                 // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
-                let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
+                let unsent = self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut());
                 if let Some(first) =
                     unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
                 {
@@ -452,7 +529,7 @@ impl Shard {
                 )
             }
         };
-        let ((subject, requester), account) = (request, account.as_str());
+        let ((subject, requester), account) = (request, self.account.as_str());
         let replied = CompletedRequest {
             account,
             subject,
@@ -461,79 +538,41 @@ impl Shard {
             is_error: false,
             requester,
         };
-        self.record_response(&replied, now, out);
+        cx.record_response(&replied);
         let mut header = Vec::new();
         // A source learns which stream of this name it reads.
         let is_sourcing = id
             .consumer()
-            .and_then(|id| self.streams.consumer(id))
+            .and_then(|id| self.consumers.get(id))
             .is_some_and(|c| c.consumer.config().sourcing);
-        if let Some(origin) = self.stream(stream).filter(|_| is_sourcing) {
-            headers::append(&mut header, headers::STREAM_IDENTITY, &origin.identity());
+        if is_sourcing {
+            headers::append(&mut header, headers::STREAM_IDENTITY, &self.stream.identity());
         }
-        self.hold(awaited, requested.respond(&call, json).with_header(header), out);
+        self.hold(awaited, requested.respond(&call, json).with_header(header), cx);
     }
 
-    /// Deletes a stream with its consumers, if it runs here, and answers `requested` once that is durable. Many
-    /// consumers take several turns; the stream cannot apply anything meanwhile.
-    pub fn remove_hosted_stream(
-        &mut self,
-        id: Option<StreamId>,
-        requested: Option<ReplyTo<'_>>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let requested =
-            requested.map(|requested| (requested.account.to_owned(), requested.reply.to_owned()));
-        let announce = move |engine: &mut Shard, deleted, _, out: &mut dyn Host| {
-            let requested = requested.as_ref().map(|(account, reply)| ReplyTo { account, reply });
-            let call = Call::Stream { stream: "", call: StreamCall::Delete };
-            engine.announce_removal(&call, deleted, requested, out);
-        };
-        match id {
-            Some(id) => self.delete_stream(id, announce, now, out),
-            None => announce(self, Ok(None), now, out),
-        }
+    /// Suspends an unreplicated stream that was opened from its files until [`StreamEntry::begin_stream`], so that
+    /// its consumers can be opened in several turns.
+    pub fn suspend_hosted_stream(&mut self, cx: &mut ShardContext<'_>) {
+        self.suspend(Phase::Starting, cx);
     }
 
-    /// Deletes a consumer, if it runs here, and answers `requested` once that is durable.
-    pub fn remove_hosted_consumer(
-        &mut self,
-        id: Option<ConsumerId>,
-        requested: Option<ReplyTo<'_>>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let place = id.and_then(|id| self.place_of_consumer(id));
-        id.into_iter().for_each(|id| self.remove_consumer(id, now, out));
-        let awaited = place.map(|(account, stream, name)| {
-            // A replica may have files from the time when it was unreplicated.
-            self.remove_stored_consumer(&account, &stream, &name, out);
-            let dir = paths::stream(&self.settings.store_dir, &account, &stream);
-            self.keep_removed(&account, paths::consumers(&dir))
-        });
-        let call = crate::api::subjects::ConsumerCall::Delete;
-        let call = Call::Consumer { stream: "", consumer: "", call };
-        self.announce_removal(&call, Ok(awaited), requested, out);
+    /// Whether a stream is suspended in that way.
+    pub fn is_starting(&self) -> bool {
+        self.phase() == Phase::Starting
     }
+}
 
-    fn announce_removal(
-        &mut self,
-        call: &Call<'_>,
-        removed: Result<Option<SyncTarget>, ApiError>,
-        requested: Option<ReplyTo<'_>>,
-        out: &mut dyn Host,
-    ) {
-        let Some(requested) = requested else { return };
-        let error = removed.as_ref().err().cloned();
-        let body = crate::api::responses::Success { success: error.is_none() };
-        let json = Response { kind: call.response_type(), error, body }.to_json();
-        match removed.ok().flatten() {
-            Some(awaited) => self.hold(awaited, requested.respond(call, json), out),
-            None => {
-                let message = crate::shard::Outgoing::plain(requested.reply.as_bytes(), &json);
-                out.send(requested.account, crate::shard::ClientId::API, message);
-            }
-        }
-    }
+fn announce_removal(
+    call: &Call<'_>,
+    removed: Result<Option<SyncTarget>, ApiError>,
+    requested: Option<ReplyTo<'_>>,
+    replies: &mut PendingReplies,
+    out: &mut dyn Host,
+) {
+    let Some(requested) = requested else { return };
+    let error = removed.as_ref().err().cloned();
+    let body = crate::api::responses::Success { success: error.is_none() };
+    let json = Response { kind: call.response_type(), error, body }.to_json();
+    replies.hold(removed.ok().flatten(), requested.respond(call, json), out);
 }

@@ -6,26 +6,58 @@
 
 use crate::api::error::ErrorKind;
 use crate::config::{StorageType, StreamConfig};
-use crate::shard::api::dispatch::{ApiResult, PendingRequest, Request, Served};
+use crate::shard::accounts::usage::StreamResources;
 use crate::shard::api::info::InfoOptions;
+use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
+use crate::shard::assets::staging::FileStaging;
 use crate::shard::catalog::Existing;
 use crate::shard::catalog::validate::Planned;
 use crate::shard::commit::pending_replies::SyncTarget;
-use crate::shard::recovery::open::OwnedFiles;
+use crate::shard::ids::GlobalStreamId;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::{Host, Level, Shard, StreamId, StreamKey};
+use crate::shard::scheduler::store_queue::Input;
+use crate::shard::{Host, Level, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
-use crate::stream::Action;
+use crate::stream::context::{MemoryStaging, StagingArea};
+use crate::stream::{Action, RecentIds, Stream, StreamContext};
 use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 type NewStore = StoreResult<Box<dyn Store>>;
 
+/// The streams whose files a job creates on a single server.
+///
+/// Invariant: the catalog has each of them, and requests about its name wait in the backlog.
+#[derive(Default)]
+pub(crate) struct Creations(BTreeMap<StreamKey, Creation>);
+
+impl Creations {
+    pub fn contains(&self, name: &StreamKey) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// The names of an account's streams.
+    pub fn of_account<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a String> {
+        let later = self.0.range(StreamKey::new(account, "")..);
+        later.map_while(move |(key, _)| (key.account == account).then_some(&key.name))
+    }
+}
+
+/// What a stream is made of, besides its store.
+pub(crate) struct NewStream<'a> {
+    pub account: &'a str,
+    pub config: StreamConfig,
+    pub created: Timestamp,
+    /// A replica subscribes once it leads.
+    pub is_replica: bool,
+}
+
 /// A stream whose files are being created.
-pub(crate) struct Creation {
+struct Creation {
     config: StreamConfig,
     created: Timestamp,
     requester: PendingRequest,
@@ -49,7 +81,7 @@ impl PendingStore {
 }
 
 impl Shard {
-    /// Creates a stream, or finds an identical existing one. `None` if the request is answered later.
+    /// Creates a stream, or finds an identical existing one.
     pub(crate) fn create_stream(
         &mut self,
         request: &Request<'_>,
@@ -57,94 +89,77 @@ impl Shard {
         pedantic: bool,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<Option<StreamId>> {
+    ) -> Served {
         let account = request.account;
         let name = StreamKey::new(account, &requested.name);
-        if self.creations.contains_key(&name) {
+        if self.creations.contains(&name) {
             // A long request gets here after a task has decoded it.
-            self.queue_by_name(account, request.message.clone(), request.requester);
+            let input =
+                Input::message(Target::Api, account, request.message.clone(), request.requester);
+            self.backlog.push_by_name(name, self.backlog.admit(input));
             return Ok(None);
         }
-        let existing = self.existing(account, &requested.name);
+        let running = self.hosted(account, &requested.name);
+        let existing = match running.and_then(|id| self.stream(id)) {
+            Some(stream) => Existing::Running(stream.config()),
+            None if self.is_taken(account, &requested.name) => Existing::Unavailable,
+            None => Existing::Nothing,
+        };
         let config =
             match self.catalog.planner(account).assign_new(existing, requested, pedantic)? {
                 Planned::New(config) => config,
-                Planned::There(_) => return self.find_stream(request, &requested.name).map(Some),
+                Planned::There(_) => return self.creation_response(request, running, now, out),
             };
-        if config.storage == StorageType::Memory {
-            return self.open_new_stream(account, config, now, false, now, out).map(Some);
+        let new = NewStream { account, config, created: now, is_replica: false };
+        let create = Box::new(self.store_creator(&new, now));
+        if new.config.storage == StorageType::Memory {
+            let id = self.add_new_stream(new, create(), now, out)?;
+            return self.creation_response(request, Some(id), now, out);
         }
-        let create = Box::new(self.store_creator(account, &config, now, false, now));
         let store = Arc::new(Mutex::new(PendingStore { create: Some(create), result: None }));
         let requester = PendingRequest::new(request);
         let _charge = self.backlog.charge(requester.bytes());
-        let creation = Creation { config, created: now, requester, store: store.clone(), _charge };
-        self.creations.insert(name.clone(), creation);
+        let creation =
+            Creation { config: new.config, created: now, requester, store: store.clone(), _charge };
+        self.creations.0.insert(name.clone(), creation);
         self.backlog.block_name(name.clone(), Default::default());
         let create = move || _ = store.lock().unwrap_or_else(PoisonError::into_inner).get();
-        self.spawn(JobClass::Short, account, create, |shard, (), now, out| {
+        self.jobs.spawn(JobClass::Short, account, create, |shard, (), now, out| {
             shard.end_creation(name, now, out)
         });
         Ok(None)
     }
 
-    fn existing(&self, account: &str, name: &str) -> Existing<'_> {
-        if self.is_offline(account, name) || self.is_being_placed(account, name) {
-            return Existing::Unavailable;
-        }
-        let running = self.stream_id(account, name).and_then(|id| self.stream(id));
-        running.map_or(Existing::Nothing, |stream| Existing::Running(stream.config()))
-    }
-
     /// Adds a stream whose files a task was to create, and answers. Waits for the files if the task has not finished.
     pub(crate) fn end_creation(&mut self, name: StreamKey, now: Timestamp, out: &mut dyn Host) {
-        let Some(Creation { config, created, requester, store, .. }) = self.creations.remove(&name)
+        let Some(Creation { config, created, requester, store, .. }) =
+            self.creations.0.remove(&name)
         else {
             return;
         };
-
         let store = store.lock().unwrap_or_else(PoisonError::into_inner).get().take();
         let store = store.unwrap_or(Err(StoreError::Closed));
-        let added = self.add_new_stream(&name.account, config, created, store, false, now, out);
-        let request = requester.request();
-        let served = added.and_then(|id| self.creation_response(&request, id, now));
-        self.reply(&request, served, now, out);
+        let new = NewStream { account: &name.account, config, created, is_replica: false };
+        let added = self.add_new_stream(new, store, now, out);
+        let (request, id) = (requester.request(), added.as_ref().ok().copied());
+        let served = added.and_then(|_| self.creation_response(&request, id, now, out));
+        let (entry, mut cx) = self.split(id, now, out);
+        request.reply(served, entry, &mut cx);
         self.dispatch_requests(name, now, out);
     }
 
-    /// The streams of an account whose files are being created.
-    pub(crate) fn being_created<'a>(
-        &'a self,
-        account: &'a str,
-    ) -> impl Iterator<Item = &'a String> {
-        let later = self.creations.range(StreamKey::new(account, "")..);
-        later.map_while(move |(key, _)| (key.account == account).then_some(&key.name))
-    }
-
     /// The reply to a stream's creation, which is sent when that is durable.
-    pub(crate) fn creation_response(
+    fn creation_response(
         &mut self,
         request: &Request<'_>,
-        id: StreamId,
-        now: Timestamp,
-    ) -> Served {
-        let shown = InfoOptions { versions: true, did_create: true, ..InfoOptions::default() };
-        let info = self.stream_info(id, shown, now).ok_or(ErrorKind::StreamNotFound)?;
-        Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream(id)))))
-    }
-
-    /// Creates a stream that control has recorded, with the creation time `created`. A failure removes the record.
-    pub(crate) fn open_new_stream(
-        &mut self,
-        account: &str,
-        config: StreamConfig,
-        created: Timestamp,
-        is_replica: bool,
+        id: Option<StreamId>,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> ApiResult<StreamId> {
-        let store = self.store_creator(account, &config, created, is_replica, now)();
-        self.add_new_stream(account, config, created, store, is_replica, now, out)
+    ) -> Served {
+        let shown = InfoOptions { versions: true, did_create: true, ..InfoOptions::default() };
+        let (entry, cx) = self.split(id, now, out);
+        let info = entry.ok_or(ErrorKind::StreamNotFound)?.stream_info(shown, &cx);
+        Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream))))
     }
 
     /// A function that creates the store of a stream that control has recorded, on any thread.
@@ -154,26 +169,22 @@ impl Shard {
     /// only copy of its unreplicated consumers.
     pub(crate) fn store_creator(
         &self,
-        account: &str,
-        config: &StreamConfig,
-        created: Timestamp,
-        is_replica: bool,
+        new: &NewStream<'_>,
         now: Timestamp,
     ) -> impl FnOnce() -> NewStore + Send + use<> {
-        let siblings =
-            self.accounts.get(account).into_iter().flat_map(|state| state.streams.values());
+        let NewStream { account, ref config, created, is_replica } = *new;
+        let mut siblings =
+            self.accounts.get(account).into_iter().flat_map(|it| self.streams.of_account(it));
         let has_durable_sibling = siblings
-            .filter_map(|id| self.streams.get(id))
             .any(|entry| !entry.is_new && entry.stream.config().storage == StorageType::File);
-        let (files, catalog) = (OwnedFiles::of(self), self.catalog.clone());
+        let (files, catalog) = (self.files.while_serving(), self.catalog.clone());
         let (account, config, created) =
             (account.to_owned(), config.clone(), created.to_date_time());
         move || {
-            let files = files.as_files();
-            let dir = paths::stream(&files.settings.store_dir, &account, &config.name);
+            let dir = files.stream_dir(&account, &config.name);
             let has_leftovers = config.storage == StorageType::File && {
                 catalog.await_directory_removal();
-                files.disk.exists(&dir)
+                files.disk().exists(&dir)
             };
             let mut store =
                 files.create_store(&account, &config, created, has_durable_sibling, now)?;
@@ -188,35 +199,77 @@ impl Shard {
         }
     }
 
-    /// Starts a new stream with its store. If there is none, control forgets the stream.
-    #[expect(clippy::too_many_arguments, reason = "`now` and `out` come with every call")]
+    /// Starts a new stream with its store. If there is none, the catalog forgets the stream.
     pub(crate) fn add_new_stream(
         &mut self,
-        account: &str,
-        config: StreamConfig,
-        created: Timestamp,
+        new: NewStream<'_>,
         store: NewStore,
-        is_replica: bool,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<StreamId> {
+        let (account, name, is_replica) = (new.account, &new.config.name, new.is_replica);
         let store = store.map_err(|error| {
-            let text =
-                format!("Error creating store for stream '{account} > {}': {error}", config.name);
+            let text = format!("Error creating store for stream '{account} > {name}': {error}");
             out.log(Level::Error, &text);
-            self.catalog.assignments().unassign(account, &config.name);
+            self.catalog.assignments().unassign(account, name);
             ErrorKind::StreamCreate.with("error creating store for stream")
         })?;
-        let id = self.add_replica(account, config, created, (store, None), is_replica, now, out);
-        if let Some(entry) = self.streams.get_mut(&id) {
+        Ok(self.add_stream(new, (store, None), now, out, |entry, cx| {
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
             if !is_replica {
                 entry.stream.advise(Action::Create, now);
                 entry.stream.start(now);
             }
+            entry.mark_dirty(cx);
+            entry.pump_stream(cx);
+        }))
+    }
+
+    /// Adds a stream with its open store and, if they were read with it, its recent message ids.
+    /// Subscribes for it, and then calls `start`. Every stream enters the shard here.
+    pub(crate) fn add_stream(
+        &mut self,
+        NewStream { account, config, created, is_replica }: NewStream<'_>,
+        (store, ids): (Box<dyn Store>, Option<Box<RecentIds>>),
+        now: Timestamp,
+        out: &mut dyn Host,
+        start: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>),
+    ) -> StreamId {
+        let (id, settings) = (self.ids.next(StreamId::new), self.files.settings());
+        let staging: Box<dyn StagingArea> = match config.storage {
+            StorageType::Memory => Box::new(MemoryStaging),
+            StorageType::File => {
+                let dir = paths::batches(&self.files.stream_dir(account, &config.name));
+                Box::new(FileStaging::new(&self.files, account, dir, now))
+            }
+        };
+        let state = self.accounts.get(account);
+        let usage = state.map(|state| state.usage.clone()).unwrap_or_default();
+        let context = StreamContext {
+            account: account.to_owned(),
+            domain: settings.domain.clone(),
+            max_payload: settings.max_payload,
+            max_pending: settings.max_pending,
+            batches: settings.batches,
+            batch_count: self.catalog.batch_count.clone(),
+            resources: Arc::new(StreamResources { server: self.usage().clone(), account: usage }),
+            overhead: state.map(|state| state.counters.overhead.clone()).unwrap_or_default(),
+            staging,
+            is_encrypted: settings.keys.is_some(),
+            seed: self.random.next(),
+        };
+        self.catalog.assignments().start(account, &config, GlobalStreamId::new(self.shard, id));
+        self.accounts.set_stream(account, &config.name, Some(id));
+        let mut stream = Stream::new(config, created, store, context);
+        stream.set_recent_ids(ids);
+        if is_replica {
+            stream.replicate(settings.queue_limits(), now);
         }
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
-        Ok(id)
+        self.streams.insert(StreamEntry::new(id, account, stream));
+        self.with_stream(id, now, out, |entry, cx| {
+            entry.update_subscriptions(cx);
+            start(entry, cx);
+        });
+        id
     }
 }

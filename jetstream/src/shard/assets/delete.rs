@@ -5,16 +5,19 @@
 
 use crate::api::error::ErrorKind;
 use crate::consumer::Consumer;
-use crate::shard::api::dispatch::ApiResult;
+use crate::disk::DiskJob;
+use crate::shard::api::request::ApiResult;
 use crate::shard::commit::pending_replies::SyncTarget;
-use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
-use crate::shard::scheduler::store_queue::Phase;
+use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
+use crate::shard::scheduler::store_queue::{Backlog, Phase};
 use crate::shard::timers::Asset;
-use crate::shard::{ConsumerId, Host, Level, ParallelFor, Shard, StreamEntry, StreamId};
+use crate::shard::{
+    Host, Level, ParallelFor, Shard, ShardContext, StreamEntry, StreamId, StreamKey,
+};
 use crate::store::error::StoreError;
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Streams and consumers that have left the engine, and whose files are still to be written and closed.
 #[derive(Default)]
@@ -56,9 +59,43 @@ impl Closing {
     pub(crate) fn is_full(&self) -> bool {
         self.assets.len() >= MAX_CONSUMERS_PER_TURN
     }
+
+    /// Like [`Closing::run`], under the shard's lock.
+    pub(crate) fn run_now(self, cx: &mut ShardContext<'_>) {
+        for warning in self.run(cx.files.parallel_for(), cx.now) {
+            cx.out.log(Level::Warn, &warning);
+        }
+    }
 }
 
 impl Shard {
+    /// Like [`Shard::delete_stream`], for a stream that may be offline or missing.
+    pub(crate) fn delete_by_name(
+        &mut self,
+        account: &str,
+        name: &str,
+        now: Timestamp,
+        out: &mut dyn Host,
+        then: impl FnOnce(&mut Shard, ApiResult<Option<SyncTarget>>, Timestamp, &mut dyn Host)
+        + Send
+        + 'static,
+    ) {
+        if let Some(id) = self.hosted(account, name) {
+            return self.delete_stream(id, then, now, out);
+        }
+        let Some(offline) = self.offline.remove(account, name) else {
+            return then(self, Err(ErrorKind::StreamNotFound.into()), now, out);
+        };
+        let removed = self.context(now, out).discard_dir(account, &offline.dir);
+        self.catalog.assignments().unassign(account, name);
+        then(
+            self,
+            removed.map(Some).map_err(|error| ErrorKind::StreamDelete.with(error)),
+            now,
+            out,
+        );
+    }
+
     /// Deletes a stream with its consumers. `then` gets what a reply must wait for until that is durable, if
     /// anything. A stream with few consumers and no task is gone when this returns.
     pub(crate) fn delete_stream(
@@ -70,64 +107,23 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let part = move |engine: &mut Shard, now, out: &mut dyn Host| {
-            engine.dismiss_consumers(id, now, out)
+        let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
+            shard
+                .with_stream(id, now, out, StreamEntry::dismiss_consumers)
+                .unwrap_or(Progress::Done(()))
         };
-        let end = move |engine: &mut Shard, (), now, out: &mut dyn Host| {
-            let name = engine.keep_requests_of(id);
-            let deleted = engine.delete_lone_stream(id, now, out);
-            then(engine, deleted, now, out);
+        let end = move |shard: &mut Shard, (), now, out: &mut dyn Host| {
+            // In a cluster the requests that wait are dropped: the stream may go on elsewhere.
+            let is_alone = shard.settings().clustered.is_none();
+            let entry = shard.streams.get_mut(id).filter(|_| is_alone);
+            let name = entry.and_then(|entry| entry.keep_requests(&mut shard.backlog));
+            let deleted = shard.delete_lone_stream(id, now, out);
+            then(shard, deleted, now, out);
             if let Some(name) = name {
-                engine.dispatch_requests(name, now, out);
+                shard.dispatch_requests(name, now, out);
             }
         };
-        self.in_steps(part, end, now, out);
-    }
-
-    /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go with the stream's.
-    fn dismiss_consumers(
-        &mut self,
-        id: StreamId,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Progress<()> {
-        let Some(entry) = self.streams.get(&id) else { return Progress::Done(()) };
-        let is_leased = entry.is_leased();
-        if entry.is_busy() || !entry.consumers.is_empty() {
-            self.suspend(id, Phase::Ending);
-        }
-        if is_leased {
-            return Progress::AwaitsStore(id);
-        }
-        for _ in 0..MAX_CONSUMERS_PER_TURN {
-            let Some(consumer) = self.first_consumer(id) else {
-                return if self.drain_effects(id, now, out) {
-                    Progress::Done(())
-                } else {
-                    Progress::More
-                };
-            };
-            if let Some(entry) = self.streams.consumer_mut(consumer) {
-                entry.consumer.delete_with_stream(now);
-            }
-            self.pump_consumer(consumer, now, out);
-            if let Some(entry) = self.take_consumer(consumer, out) {
-                self.record_interest(id, entry.consumer.config());
-                self.release(entry.responses, None, out);
-            }
-        }
-        Progress::More
-    }
-
-    fn first_consumer(&self, stream: StreamId) -> Option<ConsumerId> {
-        self.streams.get(&stream)?.consumer_ids.values().next().copied()
-    }
-
-    /// Carries out a bounded number of the effects that a suspended stream has left, among them changes of its usage.
-    /// Returns whether that was all.
-    fn drain_effects(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) -> bool {
-        self.pump_stream(id, now, out);
-        self.streams.get(&id).is_none_or(|entry| !entry.is_cut_short)
+        self.run_step(steps(part, end), now, out);
     }
 
     /// Deletes a stream that has no consumers. It is not found if it was deleted or unloaded meanwhile.
@@ -137,18 +133,21 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> ApiResult<Option<SyncTarget>> {
-        self.abort_snapshots_of(id, now, out);
-        let entry = self.streams.get_mut(&id).ok_or(ErrorKind::StreamNotFound)?;
-        let is_large = entry.is_large();
-        let deleted = entry.stream.start_delete(now);
-        self.pump_stream(id, now, out);
-        let Some(entry) = self.take_stream(id, now, out) else { return Ok(None) };
-        self.release(entry.responses, None, out);
+        let started = self.with_stream(id, now, out, |entry, cx| {
+            cx.abort_snapshots_of(id);
+            let started = (entry.is_large(), entry.stream.start_delete(now));
+            entry.pump_stream(cx);
+            started
+        });
+        let (is_large, deleted) = started.ok_or(ErrorKind::StreamNotFound)?;
+        let Some(mut entry) = self.take_stream(id, now, out) else { return Ok(None) };
+        let (responses, mut cx) = (std::mem::take(&mut entry.responses), self.context(now, out));
+        entry.release(responses, None, &mut cx);
         if is_large {
-            self.spawn_free(&entry.account, entry.stream);
+            cx.jobs.spawn_free(&entry.account, entry.stream);
         }
         match deleted {
-            Ok(removal) => Ok(removal.map(|disk| self.start_removal(&entry.account, disk))),
+            Ok(removal) => Ok(removal.map(|disk| cx.start_removal(&entry.account, disk))),
             Err(StoreError::Closed) => Ok(None),
             Err(error) => Err(ErrorKind::StreamDelete.with(error)),
         }
@@ -161,18 +160,15 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Option<StreamEntry> {
-        self.leave_stream(id, out);
-        let mut entry = self.streams.remove(&id)?;
+        let mut entry = *self.streams.remove(id)?;
+        entry.unsubscribe_all(&mut self.context(now, out));
         self.ready.wake(&mut entry.parked);
         entry.store_queue = None;
         self.schedule.forget(Asset::Stream(id));
         self.replies.set_publish_acks(&mut entry.held, 0);
         self.catalog.assignments().unassign(&entry.account, &entry.name);
-        if let Some(state) = self.accounts.get_mut(&entry.account) {
-            state.streams.remove(&entry.name);
-            self.accounts_changed |= state.streams.is_empty();
-        }
-        self.forget_subjects(id, &entry, now, out);
+        self.accounts.set_stream(&entry.account, &entry.name, None);
+        self.run_step(entry.forget_subjects(), now, out);
         Some(entry)
     }
 
@@ -181,36 +177,30 @@ impl Shard {
     pub fn unload_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let mut closing = Closing::default();
         while !self.unload_step(id, &mut closing, now, out) {}
-        self.close_now(closing, now, out);
+        closing.run_now(&mut self.context(now, out));
     }
 
-    pub(crate) fn close_now(&self, closing: Closing, now: Timestamp, out: &mut dyn Host) {
-        for warning in closing.run(&self.parallel_for, now) {
-            out.log(Level::Warn, &warning);
-        }
-    }
-
-    /// Begins to stop a stream, while others are served. Its files are closed once it neither runs nor
-    /// [`is_opening`](Shard::is_opening).
+    /// Begins to stop a stream, while others are served. Its files are closed once it neither runs
+    /// nor [`is_opening`](crate::shard::Openings::is_opening).
     pub fn start_unloading(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let entry = self.streams.get(&id).filter(|entry| entry.phase() != Phase::Ending);
+        let entry = self.streams.get(id).filter(|entry| entry.phase() != Phase::Ending);
         let Some(StreamEntry { account, name, .. }) = entry else { return };
-        let (account, name) = (account.clone(), name.clone());
-        let part = move |engine: &mut Shard, now, out: &mut dyn Host| {
+        let key = StreamKey::new(account, name);
+        let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
             let mut closing = Closing::default();
-            if engine.unload_step(id, &mut closing, now, out) {
+            if shard.unload_step(id, &mut closing, now, out) {
                 return Progress::Done(closing);
             }
-            if let Some(entry) = engine.streams.get_mut(&id) {
+            if let Some(entry) = shard.streams.get_mut(id) {
                 entry.closing.assets.append(&mut closing.assets);
             }
             Progress::More
         };
-        let close = move |engine: &mut Shard, closing: Closing, now, _: &mut dyn Host| {
-            let parallel_for = engine.parallel_for();
-            engine.start_closing(&account, &name, move || closing.run(&parallel_for, now));
+        let close = move |shard: &mut Shard, closing: Closing, now, _: &mut dyn Host| {
+            let parallel_for = shard.files.parallel_for().clone();
+            shard.openings.close(key, &mut shard.jobs, move || closing.run(&parallel_for, now));
         };
-        self.in_steps(part, close, now, out);
+        self.run_step(steps(part, close), now, out);
     }
 
     /// Moves a bounded number of a stream's consumers into `closing`, and then the stream. Returns whether it is gone.
@@ -221,30 +211,92 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> bool {
-        self.suspend(id, Phase::Ending);
+        if self.with_stream(id, now, out, |it, cx| it.unload_consumers(closing, cx)) == Some(false)
+        {
+            return false;
+        }
+        self.context(now, out).abort_snapshots_of(id);
+        let Some(mut entry) = self.take_stream(id, now, out) else { return true };
+        entry.add_usage(-entry.used_bytes, &self.context(now, out));
+        closing.assets.append(&mut entry.closing.assets);
+        closing.assets.push(Mutex::new(Stopped::Stream(Box::new(entry.stream))));
+        true
+    }
+}
+
+impl StreamEntry {
+    /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go with the stream's.
+    fn dismiss_consumers(&mut self, cx: &mut ShardContext<'_>) -> Progress<()> {
+        let is_leased = self.is_leased();
+        if self.is_busy() || !self.consumers.is_empty() {
+            self.suspend(Phase::Ending, cx);
+        }
+        if is_leased {
+            return Progress::AwaitsStore(self.id);
+        }
         for _ in 0..MAX_CONSUMERS_PER_TURN {
-            let Some(consumer) = self.first_consumer(id) else { break };
-            self.with_consumer(consumer, now, out, |entry, _| entry.consumer.announce_shutdown());
-            if let Some(entry) = self.take_consumer(consumer, out) {
+            let Some(consumer) = self.consumers.first() else {
+                return if self.drain_effects(cx) { Progress::Done(()) } else { Progress::More };
+            };
+            if let Some(entry) = self.consumers.get_mut(consumer) {
+                entry.consumer.delete_with_stream(cx.now);
+            }
+            self.pump_consumer(consumer, cx);
+            if let Some(entry) = self.take_consumer(consumer, cx) {
+                self.record_interest(entry.consumer.config());
+                self.release(entry.responses, None, cx);
+            }
+        }
+        Progress::More
+    }
+
+    /// Carries out a bounded number of the effects that a suspended stream has left, among them changes of its usage.
+    /// Returns whether that was all.
+    fn drain_effects(&mut self, cx: &mut ShardContext<'_>) -> bool {
+        self.pump_stream(cx);
+        !self.notifications.is_cut_short()
+    }
+
+    /// Moves a bounded number of its consumers into `closing`. Returns whether the stream can follow.
+    fn unload_consumers(&mut self, closing: &mut Closing, cx: &mut ShardContext<'_>) -> bool {
+        self.suspend(Phase::Ending, cx);
+        for _ in 0..MAX_CONSUMERS_PER_TURN {
+            let Some(id) = self.consumers.first() else { break };
+            self.with_consumer(id, cx, |entry, _| entry.consumer.announce_shutdown());
+            if let Some(entry) = self.take_consumer(id, cx) {
                 closing.assets.push(Mutex::new(Stopped::Consumer(Box::new(entry.consumer))));
             }
         }
-        if self.first_consumer(id).is_some() || !self.drain_effects(id, now, out) {
-            return false;
-        }
-        self.abort_snapshots_of(id, now, out);
-        let Some(mut entry) = self.take_stream(id, now, out) else { return true };
+        self.consumers.is_empty() && self.drain_effects(cx)
+    }
 
-        closing.assets.append(&mut entry.closing.assets);
-        let bytes = i64::try_from(entry.stream.state().bytes).unwrap_or(i64::MAX);
-        let config = entry.stream.config();
-        self.usage.used.add_on(self.shard, config.storage, -bytes);
-        if let Some(state) = self.accounts.get(&entry.account) {
-            state.usage.with_tier(config.num_replicas, |_, _, used| {
-                used.add_on(self.shard, config.storage, -bytes);
-            });
+    /// Has the input that waits for this stream wait for its name. Returns that if there is any.
+    fn keep_requests(&mut self, backlog: &mut Backlog) -> Option<StreamKey> {
+        let waiting = self.store_queue.as_mut()?.take_all();
+        let name = (!waiting.is_empty()).then(|| StreamKey::new(&self.account, &self.name))?;
+        waiting.into_iter().for_each(|it| backlog.push_by_name(name.clone(), it));
+        Some(name)
+    }
+
+    /// Stops the stream and its consumers with the server, and adds their final writes to `jobs`.
+    pub(crate) fn start_stop(
+        &mut self,
+        jobs: &mut Vec<(String, Arc<DiskJob>)>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        for id in self.consumers.ids().collect::<Vec<_>>() {
+            self.with_consumer(id, cx, |entry, _| entry.consumer.announce_shutdown());
+            if let Some(entry) = self.consumers.get_mut(id)
+                && let Some(job) = entry.consumer.start_stop(cx.now)
+            {
+                jobs.push((format!("consumer '{}'", entry.consumer.name()), job));
+            }
         }
-        closing.assets.push(Mutex::new(Stopped::Stream(Box::new(entry.stream))));
-        true
+        std::mem::take(&mut self.closing).run_now(cx);
+        let label = format!("stream '{}'", self.name);
+        match self.stream.start_stop(cx.now) {
+            Ok(job) => jobs.extend(job.map(|job| (label, job))),
+            Err(error) => cx.out.log(Level::Warn, &format!("Could not stop {label}: {error}")),
+        }
     }
 }

@@ -6,4 +6,5 @@ pub(crate) mod create;
 pub(crate) mod delete;
 pub(crate) mod offline;
 pub(crate) mod retention;
-pub(crate) mod update;
+pub(crate) mod staging;
+pub(crate) mod subscriptions;

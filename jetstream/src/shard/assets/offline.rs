@@ -3,24 +3,26 @@
 //! A stream is not opened if a newer server stored it or one of its consumers: its files stay untouched for that
 //! server. The API shows that the stream exists and why it is offline, and can delete it.
 
+use crate::api::command::Command;
 use crate::api::decode::decode;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level::{API_LEVEL, REQUIRED_LEVEL};
-use crate::api::responses::Page;
+use crate::api::responses::{LIST_LIMIT, List, Page};
+use crate::api::subjects::Call;
 use crate::api::{level, shapes};
 use crate::config::{ConsumerMeta, StreamConfig};
-use crate::disk::remove_dir_if_exists;
+use crate::disk::{Disk, remove_dir_if_exists};
 use crate::metadata::Metadata;
-use crate::shard::api::dispatch::ApiResult;
-use crate::shard::commit::pending_replies::SyncTarget;
+use crate::shard::api::request::{ApiResult, Request, Served};
+use crate::shard::catalog::Catalog;
 use crate::shard::recovery::paths;
-use crate::shard::{Host, Level, Shard, StreamId};
+use crate::shard::{StreamId, StreamKey};
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// The error text for changes to an offline stream.
-pub(crate) const STREAM_CLOSED: &str = "stream closed";
+const STREAM_CLOSED: &str = "stream closed";
 
 /// A stream that is not opened.
 pub(crate) struct OfflineStream {
@@ -68,91 +70,96 @@ pub(crate) fn consumer_reason(json: &[u8], meta: &ConsumerMeta) -> Option<String
     reason(&meta.config.metadata, strict)
 }
 
-impl Shard {
-    fn offline_stream(&self, account: &str, name: &str) -> Option<&OfflineStream> {
-        self.accounts.get(account)?.offline.get(name)
+impl OfflineStream {
+    pub fn error(&self) -> ApiError {
+        ErrorKind::StreamOfflineReason.with(&self.reason)
     }
 
-    /// Registers a stream as offline.
-    pub(crate) fn keep_offline(
-        &mut self,
-        account: &str,
-        stream: OfflineStream,
-        out: &mut dyn Host,
-    ) {
-        let name = stream.config.name.clone();
-        let text = format!("  Stream '{account} > {name}' is offline: {}", stream.reason);
-        out.log(Level::Warn, &text);
-        if let Some(state) = self.accounts.get_mut(account) {
-            self.catalog.assignments().assign_offline(account, &stream.config);
-            state.offline.insert(name, stream);
+    /// Replies to a command for this stream or one of its consumers, except a deletion.
+    pub fn serve(&self, request: &Request<'_>, command: Command) -> Served {
+        let failure = |kind: ErrorKind| Ok(Some(request.failure(kind.with(STREAM_CLOSED))));
+        // Consumers that are offline only because of their stream are not shown.
+        let listed = self
+            .consumers
+            .iter()
+            .filter_map(|(name, why)| Some((name.clone(), Err::<(), _>(why.clone()?))));
+        match command {
+            Command::PurgeStream(_) => failure(ErrorKind::StreamGeneral),
+            Command::DeleteMessage(_) => failure(ErrorKind::StreamMsgDeleteFailed),
+            Command::Snapshot(_) => Err(ErrorKind::StreamSnapshot.with(STREAM_CLOSED)),
+            Command::ConsumerNames(page) => {
+                crate::shard::api::consumer::names(request, &page, &listed.collect())
+            }
+            Command::ConsumerList(page) => {
+                let MixedPage { page, missing, offline, .. } =
+                    MixedPage::of(listed.collect(), page.offset, LIST_LIMIT);
+                let empty = List::<()>::empty("consumers");
+                Ok(Some(request.response(List { page, missing, offline, ..empty })))
+            }
+            Command::ConsumerInfo => Err(match self.consumers.get(request.call.consumer()) {
+                Some(Some(reason)) => ErrorKind::ConsumerOfflineReason.with(reason),
+                _ => ErrorKind::ConsumerNotFound.into(),
+            }),
+            _ => Err(self.error()),
         }
     }
+}
 
-    /// Fails if the stream is offline.
-    pub(crate) fn check_online(&self, account: &str, stream: &str) -> Result<(), ApiError> {
-        match self.offline_stream(account, stream) {
-            Some(found) => Err(ErrorKind::StreamOfflineReason.with(&found.reason)),
-            None => Ok(()),
-        }
+/// The offline streams of a shard.
+///
+/// Invariant: none of them runs, and the catalog keeps their names and subjects taken.
+#[derive(Default)]
+pub(crate) struct OfflineStreams(BTreeMap<StreamKey, OfflineStream>);
+
+impl OfflineStreams {
+    pub fn insert(&mut self, account: &str, stream: OfflineStream, catalog: &Catalog) {
+        catalog.assignments().assign_offline(account, &stream.config);
+        self.0.insert(StreamKey::new(account, &stream.config.name), stream);
     }
 
-    /// Whether a stream exists but is offline.
-    pub(crate) fn is_offline(&self, account: &str, stream: &str) -> bool {
-        self.offline_stream(account, stream).is_some()
+    pub fn get(&self, account: &str, name: &str) -> Option<&OfflineStream> {
+        if self.0.is_empty() { None } else { self.0.get(&StreamKey::new(account, name)) }
     }
 
-    /// The error for a consumer of an offline stream; `None` if the stream is not offline.
-    pub(crate) fn offline_consumer(
-        &self,
-        account: &str,
-        stream: &str,
-        consumer: &str,
-    ) -> Option<ApiError> {
-        let found = self.offline_stream(account, stream)?;
-        Some(match found.consumers.get(consumer) {
-            Some(Some(reason)) => ErrorKind::ConsumerOfflineReason.with(reason),
-            _ => ErrorKind::ConsumerNotFound.into(),
-        })
+    pub fn contains(&self, account: &str, name: &str) -> bool {
+        self.get(account, name).is_some()
     }
 
-    /// Removes an offline stream. Returns what the reply must wait for; `None` if there is no such stream.
-    pub(crate) fn delete_offline(
+    pub fn keys(&self) -> impl Iterator<Item = &StreamKey> {
+        self.0.keys()
+    }
+
+    /// By name.
+    pub fn of_account(&self, account: &str) -> impl Iterator<Item = &OfflineStream> {
+        let later = self.0.range(StreamKey::new(account, "")..);
+        later.map_while(move |(key, stream)| (key.account == account).then_some(stream))
+    }
+
+    /// The caller unassigns the stream, once its directory is hidden.
+    pub fn remove(&mut self, account: &str, name: &str) -> Option<OfflineStream> {
+        self.0.remove(&StreamKey::new(account, name))
+    }
+
+    pub fn remove_account(&mut self, account: &str, catalog: &Catalog) {
+        self.of_account(account)
+            .for_each(|it| catalog.assignments().unassign(account, &it.config.name));
+        self.0.retain(|key, _| key.account != account);
+    }
+
+    /// Deletes the consumer that `call` names, and returns the directory that must be synced. If that
+    /// consumer kept its stream offline, the stream runs again after the next start.
+    pub fn remove_consumer(
         &mut self,
         account: &str,
-        stream: &str,
-    ) -> Option<ApiResult<SyncTarget>> {
-        let found = self.accounts.get_mut(account)?.offline.remove(stream)?;
-        let removed = self.discard_dir(account, &found.dir);
-        self.catalog.assignments().unassign(account, stream);
-        Some(removed.map_err(|error| ErrorKind::StreamDelete.with(error)))
-    }
-
-    /// Removes a consumer of an offline stream. Returns what the reply must wait for; `None` if there is no such
-    /// stream. If that consumer kept the stream offline, the stream runs again after the next start.
-    pub(crate) fn delete_offline_consumer(
-        &mut self,
-        account: &str,
-        stream: &str,
-        consumer: &str,
-    ) -> Option<ApiResult<SyncTarget>> {
-        let found = self.accounts.get_mut(account)?.offline.get_mut(stream)?;
-        if found.consumers.remove(consumer).is_none() {
-            return Some(Err(ErrorKind::ConsumerNotFound.into()));
-        }
-        let dir = paths::consumers(&found.dir);
-        let removed = remove_dir_if_exists(self.disk.as_ref(), &dir.join(consumer));
-        let removed = removed.map(|_| self.keep_removed(account, dir));
-        Some(removed.map_err(|error| ErrorKind::StreamGeneral.with(error)))
-    }
-
-    /// The names of an offline stream's consumers, each with its own offline reason, if it has one.
-    pub(crate) fn offline_consumers(
-        &self,
-        account: &str,
-        stream: &str,
-    ) -> Option<&BTreeMap<String, Option<String>>> {
-        self.offline_stream(account, stream).map(|found| &found.consumers)
+        call: &Call<'_>,
+        disk: &dyn Disk,
+    ) -> ApiResult<PathBuf> {
+        let key = StreamKey::new(account, call.stream());
+        let stream = self.0.get_mut(&key).ok_or(ErrorKind::StreamNotFound)?;
+        stream.consumers.remove(call.consumer()).ok_or(ErrorKind::ConsumerNotFound)?;
+        let dir = paths::consumers(&stream.dir);
+        let removed = remove_dir_if_exists(disk, &dir.join(call.consumer()));
+        removed.map(|_| dir).map_err(|error| ErrorKind::StreamGeneral.with(error))
     }
 }
 
@@ -197,6 +204,21 @@ mod tests {
     use serde_json::Value;
 
     const STREAM: &str = r#"{"Created":"2024-01-01T00:00:00Z","name":"S","subjects":["a"],"retention":"limits","max_consumers":-1,"max_msgs":-1,"max_bytes":-1,"max_age":0,"max_msgs_per_subject":-1,"discard":"old","storage":"file","num_replicas":1,"compression":"none","allow_direct":false,"mirror_direct":false,"sealed":false,"deny_delete":false,"deny_purge":false,"allow_rollup_hdrs":false,"consumer_limits":{},"allow_msg_ttl":false}"#;
+
+    #[test]
+    fn offline_streams_keep_their_names_until_their_account_leaves() {
+        let catalog = Catalog::new(&crate::shard::Settings::new("/js", 1, 1), 1);
+        let mut offline = OfflineStreams::default();
+        for account in ["A", "AB"] {
+            let config = StreamConfig { name: "S".to_owned(), ..StreamConfig::default() };
+            let (reason, dir, consumers) = Default::default();
+            offline.insert(account, OfflineStream { config, reason, dir, consumers }, &catalog);
+        }
+        assert_eq!(offline.of_account("A").count(), 1);
+        offline.remove_account("A", &catalog);
+        assert!(!offline.contains("A", "S") && !catalog.is_assigned("A", "S"));
+        assert!(offline.contains("AB", "S") && catalog.is_assigned("AB", "S"));
+    }
 
     #[test]
     fn every_field_that_is_written_is_known() {

@@ -6,12 +6,11 @@ use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{ConsumerId, Host, Level, Shard, StreamEntry, StreamId};
+use crate::shard::{Level, ShardContext, StreamEntry};
 use crate::store::error::StoreResult;
 use crate::store::filter::SubjectFilter;
 use crate::store::{Access, Store};
 use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
 use crate::util::work_counter;
 use sublist::gsl::SimpleSublist;
 
@@ -31,7 +30,7 @@ pub(crate) enum Release {
 }
 
 impl Release {
-    /// What [`Shard::release_acked`] checks.
+    /// What [`StreamEntry::release_acked`] checks.
     pub fn acked(first: StreamSequence, last: StreamSequence) -> Release {
         Release::Range(Range { first, last, keeps_unwanted: false, prepared: None })
     }
@@ -78,55 +77,44 @@ fn first_unwanted(
     Ok(first)
 }
 
-impl Shard {
+impl StreamEntry {
     /// Checks a range after acknowledgements or a change of interest.
     pub(crate) fn release_acked(
         &mut self,
-        stream: StreamId,
         first: StreamSequence,
         last: StreamSequence,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) {
         // A consumer acknowledges each pending message that a limit has removed, and there may be millions.
-        if self.stream(stream).is_some_and(|stream| last < stream.state().first_seq) {
+        if last < self.stream.state().first_seq {
             return;
         }
-        self.resume_release(stream, Release::acked(first, last), now, out);
+        self.resume_release(Release::acked(first, last), cx);
     }
 
     /// After a change of a consumer's interest, checks an interest stream from `first` on.
-    pub(crate) fn release_from(
-        &mut self,
-        stream_id: StreamId,
-        first: StreamSequence,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let stream = self.streams.get_mut(&stream_id).map(|entry| &mut entry.stream);
-        if let Some(stream) = stream
-            && stream.config().retention == RetentionPolicy::Interest
-        {
+    pub(crate) fn release_from(&mut self, first: StreamSequence, cx: &mut ShardContext<'_>) {
+        let stream = &mut self.stream;
+        if stream.config().retention == RetentionPolicy::Interest {
             let last = stream.last_sequence();
             if stream.is_replicated() {
                 return stream.request_review(first, last);
             }
-            self.release_acked(stream_id, first, last, now, out);
+            self.release_acked(first, last, cx);
         }
     }
 
     /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between an
     /// acknowledgement or a consumer's deletion and the removal of the messages.
-    pub(crate) fn release_opened(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let Some(entry) = self.streams.get(&id) else { return };
-        let stream = &entry.stream;
+    pub(crate) fn release_opened(&mut self, cx: &mut ShardContext<'_>) {
+        let stream = &self.stream;
         if !stream.removes_acknowledged() || stream.is_replicated() {
             return;
         }
         let is_interest = stream.config().retention == RetentionPolicy::Interest;
-        let searches = is_interest && entry.is_large();
+        let searches = is_interest && self.is_large();
         // A consumer needs every message that it takes and has not delivered yet.
-        let states = entry
+        let states = self
             .consumers
             .values()
             .filter_map(|c| c.consumer.committed_state().or(c.consumer.store().state().ok()));
@@ -139,85 +127,68 @@ impl Shard {
             keeps_unwanted: !is_interest,
             prepared: None,
         };
-        self.release_range(id, range, now, out);
+        self.release_range(range, cx);
         if searches {
-            self.release_later(id, Release::Unwanted);
+            self.release_later(Release::Unwanted, cx);
         }
     }
 
     /// Continues with a check that was put off.
-    pub(crate) fn resume_release(
-        &mut self,
-        id: StreamId,
-        release: Release,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub(crate) fn resume_release(&mut self, release: Release, cx: &mut ShardContext<'_>) {
         match release {
-            Release::Range(range) => self.release_range(id, range, now, out),
+            Release::Range(range) => self.release_range(range, cx),
             Release::Acknowledged(mut all) => {
                 for (first, last) in all.take_part() {
-                    self.release_acked(id, first, last, now, out);
+                    self.release_acked(first, last, cx);
                 }
                 if !all.is_empty() {
-                    self.release_later(id, Release::Acknowledged(all));
+                    self.release_later(Release::Acknowledged(all), cx);
                 }
             }
-            Release::Preparation(Preparation::Sync) => self.spawn_prepare_removal(id),
+            Release::Preparation(Preparation::Sync) => self.spawn_prepare_removal(cx),
             Release::Preparation(Preparation::Load(sequence)) => {
                 let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));
-                self.spawn_on_store(id, Cost::Waits, load, |_, (), _, _| {});
+                self.spawn_on_store(Cost::Waits, load, cx, |_, (), _| {});
             }
             Release::Unwanted => {
-                let configs = self.consumer_configs(id).map(|(_, config)| config);
+                let configs = self.consumers.configs().map(|(_, config)| config);
                 let filters: Vec<String> =
                     configs.flat_map(filters_of).map(str::to_owned).collect();
                 let search = move |store: &mut dyn Store| first_unwanted(store, &filters);
-                self.spawn_on_store(
-                    id,
-                    self.cost_by_size(id),
-                    search,
-                    move |engine, found, now, out| match found {
+                self.spawn_on_store(self.cost_by_size(), search, cx, move |entry, found, cx| {
+                    match found {
                         Ok(None) => {}
-                        Ok(Some(first)) => engine.release_from(id, first, now, out),
+                        Ok(Some(first)) => entry.release_from(first, cx),
                         Err(error) => {
-                            let label =
-                                engine.streams.get(&id).map(StreamEntry::label).unwrap_or_default();
+                            let label = entry.label();
                             let text =
                                 format!("Could not remove messages of stream {label}: {error}");
-                            out.log(Level::Warn, &text);
+                            cx.out.log(Level::Warn, &text);
                         }
-                    },
-                );
+                    }
+                });
             }
         }
     }
 
-    fn release_range(&mut self, id: StreamId, range: Range, now: Timestamp, out: &mut dyn Host) {
-        if self.streams.get(&id).is_some_and(|entry| entry.is_busy()) {
-            return self.release_later(id, Release::Range(range));
+    fn release_range(&mut self, range: Range, cx: &mut ShardContext<'_>) {
+        if self.is_busy() {
+            return self.release_later(Release::Range(range), cx);
         }
-        if let Some(rest) = self.release_step(id, range, now, out) {
+        if let Some(rest) = self.release_step(range, cx) {
             if let Some(preparation) = rest.prepared {
-                self.release_later(id, Release::Preparation(preparation));
+                self.release_later(Release::Preparation(preparation), cx);
             }
-            self.release_later(id, Release::Range(rest));
+            self.release_later(Release::Range(rest), cx);
         }
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
+        self.mark_dirty(cx);
+        self.pump_stream(cx);
     }
 
     /// Returns the rest of the range, if any is left. The caller must prepare a rest that is marked as prepared.
-    fn release_step(
-        &mut self,
-        id: StreamId,
-        range: Range,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Option<Range> {
+    fn release_step(&mut self, range: Range, cx: &mut ShardContext<'_>) -> Option<Range> {
         let Range { first, last, keeps_unwanted, prepared } = range;
-        let StreamEntry { account, name, stream, consumers, filters, last_needed_by, .. } =
-            self.streams.get_mut(&id)?;
+        let StreamEntry { account, name, stream, consumers, .. } = self;
         if !stream.removes_acknowledged() {
             return None;
         }
@@ -235,35 +206,18 @@ impl Shard {
                 return Some(Range { first: sequence, prepared, ..range });
             }
             work_counter::count(1);
-            let needs = |consumer: ConsumerId, subject: &[u8]| {
-                let entry = consumers.get(&consumer);
-                entry.is_some_and(|entry| entry.consumer.needs(sequence, subject))
-            };
-            let mut is_needed = |subject: &[u8]| {
-                if needs(*last_needed_by, subject) {
-                    return true;
-                }
-                let (mut found, mut is_wanted) = (None, false);
-                filters.matching(subject, |id| {
-                    is_wanted = true;
-                    if needs(id, subject) {
-                        found = Some(id);
-                    }
-                });
-                *last_needed_by = found.unwrap_or(*last_needed_by);
-                found.is_some() || (keeps_unwanted && !is_wanted)
-            };
             let mut is_put_off = false;
             let stays = |subject: &[u8]| {
-                let is_needed = is_needed(subject);
+                let demand = consumers.demand(sequence, subject);
+                let is_needed = demand.is_needed || (keeps_unwanted && !demand.is_taken);
                 is_put_off = waits && !is_needed;
                 is_needed || is_put_off
             };
-            if let Err(error) = stream.acknowledged(sequence, stays, now) {
+            if let Err(error) = stream.acknowledged(sequence, stays, cx.now) {
                 let text = format!(
                     "Could not remove message {sequence} of stream '{account} > {name}': {error}"
                 );
-                out.log(Level::Warn, &text);
+                cx.out.log(Level::Warn, &text);
                 return None;
             }
             if is_put_off {

@@ -9,32 +9,35 @@
 
 use super::unpack::{Complete, Placed, Plan, Unpacker, failed};
 use crate::api::error::{ApiError, ErrorKind};
-use crate::api::responses::{EmptyBody, Response, RestoreStarted};
+use crate::api::responses::{EmptyBody, Response, RestoreStarted, StreamInfo};
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::StreamConfig;
-use crate::disk::DiskJob;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::dispatch::{ApiResult, Request, Served};
 use crate::shard::api::info::InfoOptions;
+use crate::shard::api::request::{ApiResult, Request, Served};
+use crate::shard::assets::create::NewStream;
 use crate::shard::catalog::{Assignments, Scope, check_replicas};
 use crate::shard::recovery::files::Opened;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
+use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
-use crate::shard::{ClientId, Host, Incoming, Level, Outgoing, RestoreId, Shard, StreamId, Target};
+use crate::shard::{
+    ClientId, Host, Incoming, Level, Outgoing, RestoreId, Shard, ShardContext, StreamEntry,
+    StreamId, Target,
+};
 use crate::store::Store;
+use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{Action, RecentIds};
 use crate::text::friendly_bytes;
 use crate::util::clock::ClockStep;
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
 use serde_json::Value;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the client may take for a chunk.
@@ -47,8 +50,32 @@ const MAX_WAITING: usize = 32 << 20;
 /// The placeholder for a chunk that is discarded after a failure.
 const PASSED_OVER: &[u8] = b"-";
 
+/// The restores of a shard.
+///
+/// Invariant: one leaves only by [`Restoring::close`], which frees its subscription, timer
+/// and unpacked files.
+#[derive(Default)]
+pub(crate) struct Restores(BTreeMap<RestoreId, Box<Restoring>>);
+
+impl Restores {
+    /// Whether a restored stream of that name is being moved into place.
+    pub fn is_being_placed(&self, account: &str, name: &str) -> bool {
+        self.0.values().any(|it| it.is_placed && it.account == account && it.config.name == name)
+    }
+
+    pub fn targets(&self) -> impl Iterator<Item = Target> {
+        self.0.keys().copied().map(Target::Restore)
+    }
+
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        self.0.values_mut().for_each(|it| step.shift([&mut it.deadline, &mut it.started]));
+    }
+}
+
 /// An archive being unpacked.
 pub(crate) struct Restoring {
+    id: RestoreId,
+    is_ended: bool,
     account: String,
     /// The stream's configuration.
     config: StreamConfig,
@@ -73,13 +100,178 @@ pub(crate) struct Restoring {
 }
 
 impl Restoring {
-    /// Follows a step of the wall clock.
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.deadline, &mut self.started]);
-    }
-
     fn label(&self) -> String {
         format!("'{} > {}'", self.account, self.config.name)
+    }
+
+    /// Handles a chunk; an empty one ends the archive.
+    pub(crate) fn receive_chunk(&mut self, message: &Incoming, cx: &mut ShardContext<'_>) {
+        self.deadline = cx.now.saturating_add(CHUNK_WAIT);
+        self.received_bytes += message.payload.len() as u64;
+        if message.reply.is_empty() {
+            let label = self.label();
+            let text = format!("restore for stream {label} requires reply subject for each chunk");
+            cx.out.log(Level::Warn, &text);
+            // The restore ends here, and there is no reply subject for the error.
+            self.chunks.push_back((Bytes::new(), Bytes::new()));
+            return self.fail(failed(text), cx);
+        }
+        let is_passed_over = self.failed.is_some() && !message.payload.is_empty();
+        let chunk =
+            if is_passed_over { Bytes::from_static(PASSED_OVER) } else { message.payload.clone() };
+        self.waiting_bytes += chunk.len();
+        self.chunks.push_back((message.reply.clone(), chunk));
+        if self.waiting_bytes > MAX_WAITING && self.failed.is_none() {
+            let error = failed("more chunks than can wait to be unpacked");
+            return self.fail(error, cx);
+        }
+        self.resume(cx);
+    }
+
+    /// Fails a restore. The unpacked files are removed once no task is running for it.
+    fn fail(&mut self, error: ApiError, cx: &mut ShardContext<'_>) {
+        self.failed.get_or_insert(error);
+        for (_, chunk) in self.chunks.iter_mut().filter(|(_, chunk)| !chunk.is_empty()) {
+            *chunk = Bytes::from_static(PASSED_OVER);
+        }
+        self.waiting_bytes = self.chunks.iter().map(|(_, chunk)| chunk.len()).sum();
+        if !self.has_job {
+            self.is_placed = false;
+            self.discard_unpacked(cx);
+        }
+        self.resume(cx);
+    }
+
+    /// Starts a task that unpacks the first waiting chunk, unless one is running.
+    fn resume(&mut self, cx: &mut ShardContext<'_>) {
+        if self.has_job {
+            return;
+        }
+        if self.failed.is_some() {
+            while let Some((reply, chunk)) = self.chunks.pop_front() {
+                if chunk.is_empty() {
+                    let error = self.failed.take().unwrap_or_default();
+                    return self.end(&reply, Err(error), cx);
+                }
+                self.waiting_bytes -= chunk.len();
+                cx.out.send(&self.account, ClientId::API, Outgoing::plain(&reply, b""));
+            }
+            return;
+        }
+        let Some((_, chunk)) = self.chunks.front().cloned() else { return };
+        let Some(mut unpacker) = self.unpacker.take() else { return };
+        let now = cx.now;
+        self.spawn(cx, move || {
+            if chunk.is_empty() {
+                return Step::Complete(unpacker.finish(now).map(Box::new));
+            }
+            unpacker.feed(&chunk);
+            let more = unpacker.unpack(now);
+            Step::Unpacked(Box::new(unpacker), more)
+        });
+    }
+
+    fn spawn(&mut self, cx: &mut ShardContext<'_>, work: impl FnOnce() -> Step + Send + 'static) {
+        self.has_job = true;
+        let id = self.id;
+        cx.jobs.spawn(JobClass::Long, &self.account, work, move |shard, step, now, out| {
+            shard.end_restore_job(id, step, now, out);
+        });
+    }
+
+    /// Handles the result of a job. Returns it if the next step needs the shard.
+    fn end_job(&mut self, step: Step, cx: &mut ShardContext<'_>) -> Option<Step> {
+        let now = cx.now;
+        (self.has_job, self.deadline) = (false, now.saturating_add(CHUNK_WAIT));
+        if let Some(error) = self.failed.clone() {
+            match step {
+                Step::Placed(Ok((placed, _))) => cx.discard_store(&self.account, placed.store),
+                other => cx.jobs.spawn_free(&self.account, other),
+            }
+            self.fail(error, cx);
+            return None;
+        }
+        match step {
+            Step::Unpacked(mut unpacker, Ok(true)) => self.spawn(cx, move || {
+                let more = unpacker.unpack(now);
+                Step::Unpacked(unpacker, more)
+            }),
+            Step::Unpacked(unpacker, Ok(false)) => {
+                self.unpacker = Some(*unpacker);
+                if let Some((reply, chunk)) = self.chunks.pop_front() {
+                    self.waiting_bytes -= chunk.len();
+                    cx.out.send(&self.account, ClientId::API, Outgoing::plain(&reply, b""));
+                }
+                self.resume(cx);
+            }
+            Step::Unpacked(unpacker, Err(error)) => {
+                self.unpacker = Some(*unpacker);
+                self.fail(error, cx);
+            }
+            Step::Complete(_) | Step::Placed(_) => return Some(step),
+        }
+        None
+    }
+
+    /// Ends a restore whose client has stopped sending chunks.
+    pub(crate) fn tick(&mut self, cx: &mut ShardContext<'_>) {
+        if self.deadline > cx.now || !self.chunks.is_empty() {
+            // While chunks wait to be unpacked, the delay is not the client's.
+            let deadline = self.deadline.max(cx.now.saturating_add(CHUNK_WAIT));
+            return cx.schedule.arm(Asset::Restore(self.id), Some(deadline));
+        }
+        let text = format!("restore for stream {} is stalled", self.label());
+        cx.out.log(Level::Warn, &text);
+        self.close(cx);
+    }
+
+    /// Ends a restore: publishes the advisory, and answers the client if there is a reply subject.
+    fn end(
+        &mut self,
+        reply: &[u8],
+        info: ApiResult<Option<StreamInfo<StreamSourceInfo>>>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        self.close(cx);
+        let Restoring { account, config, received_bytes, client, started, .. } = &*self;
+        let event = TransferEvent::RestoreComplete(*started, *received_bytes);
+        cx.advise_transfer(account, &config.name, event, client);
+        let call = Call::Stream { stream: &config.name, call: StreamCall::Create };
+        let kind = call.response_type();
+        let size = friendly_bytes(i64::try_from(*received_bytes).unwrap_or(i64::MAX));
+        let (label, took) = (self.label(), crate::shard::elapsed(*started, cx.now));
+        let json = match info {
+            Ok(body) => {
+                let text = format!("Completed restore of {size} for stream {label} in {took}");
+                cx.out.log(Level::Info, &text);
+                Response { kind, error: None, body }.to_json()
+            }
+            Err(error) => {
+                let why = &error.description;
+                let text = format!("Restore failed for {size} for stream {label} in {took}: {why}");
+                cx.out.log(Level::Warn, &text);
+                Response { kind, error: Some(error), body: EmptyBody {} }.to_json()
+            }
+        };
+        if !reply.is_empty() {
+            cx.out.send(account, ClientId::API, Outgoing::plain(reply, &json));
+        }
+    }
+
+    /// Unsubscribes a restore, and removes its unpacked files unless they were moved into place.
+    fn close(&mut self, cx: &mut ShardContext<'_>) {
+        self.is_ended = true;
+        cx.schedule.forget(Asset::Restore(self.id));
+        cx.out.unsubscribe_all(Target::Restore(self.id));
+        self.discard_unpacked(cx);
+    }
+
+    /// Has other threads free what was unpacked. No other restore gets the directory's name.
+    fn discard_unpacked(&mut self, cx: &mut ShardContext<'_>) {
+        if let Some(unpacker) = self.unpacker.take() {
+            cx.jobs.spawn_free(&self.account, unpacker);
+        }
+        cx.remove_temporary(&self.account, self.dir.clone());
     }
 }
 
@@ -108,7 +300,8 @@ impl Shard {
         if self.is_taken(account, name) {
             return Err(ErrorKind::StreamNameExistRestoreFailed.into());
         }
-        if self.restores.values().filter(|other| other.account == account).count() >= MAX_RESTORES {
+        if self.restores.0.values().filter(|other| other.account == account).count() >= MAX_RESTORES
+        {
             let reason = "the account has too many restores in progress";
             return Err(ErrorKind::StreamTooManyRequests.because(reason));
         }
@@ -130,16 +323,23 @@ impl Shard {
     ) -> (RestoreId, RestoreStarted) {
         let name = &config.name.clone();
         out.log(Level::Info, &format!("Starting restore for stream '{account} > {name}'"));
-        self.advise_transfer(account, name, TransferEvent::RestoreCreate, &client, now, out);
+        self.context(now, out).advise_transfer(
+            account,
+            name,
+            TransferEvent::RestoreCreate,
+            &client,
+        );
         let id = self.next_id(RestoreId::new);
         let unique = self.random.id();
         let dir =
-            paths::snapshots(&self.settings.store_dir, account).join(format!("snap-{unique}"));
-        let unpacker = Some(Unpacker::new(self.plan(account, &config, &dir)));
+            paths::snapshots(&self.settings().store_dir, account).join(format!("snap-{unique}"));
+        let unpacker = Some(Unpacker::new(self.context(now, out).plan(account, &config, &dir)));
         let deliver_subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{unique}");
         out.subscribe(account, ClientId::API, &deliver_subject, None, Target::Restore(id));
         let deadline = now.saturating_add(CHUNK_WAIT);
         let restoring = Restoring {
+            id,
+            is_ended: false,
             account: account.to_owned(),
             config,
             created,
@@ -155,180 +355,42 @@ impl Shard {
             client,
             started: now,
         };
-        self.restores.insert(id, restoring);
+        self.restores.0.insert(id, Box::new(restoring));
         self.schedule.arm(Asset::Restore(id), Some(deadline));
         (id, RestoreStarted { deliver_subject })
     }
 
     /// Whether a restore has not ended yet.
     pub fn is_restoring(&self, id: RestoreId) -> bool {
-        self.restores.contains_key(&id)
+        self.restores.0.contains_key(&id)
     }
 
-    /// The plan for building a restored stream.
-    fn plan(&self, account: &str, config: &StreamConfig, dir: &Path) -> Plan {
-        let usage = self.accounts.get(account).map(|state| state.usage.clone()).unwrap_or_default();
-        let room_for_files = self.catalog.planner(account).room_for_archive(config);
-        Plan {
-            disk: self.disk.clone(),
-            settings: self.settings.clone(),
-            secrets: self.secrets.clone(),
-            parallel_for: self.parallel_for.clone(),
-            account: account.to_owned(),
-            config: config.clone(),
-            dir: dir.to_owned(),
-            consumer_limits: self.consumer_limits(account, config.num_replicas),
-            // The stream may also use its own reservation.
-            room: room_for_files.saturating_add(u64::try_from(config.max_bytes).unwrap_or(0)),
-            room_for_files,
-            claim: Claim::new(self.usage.clone(), &usage, config),
-        }
-    }
-
-    /// Handles a chunk; an empty one ends the archive.
-    pub(crate) fn restore_chunk(
+    /// Calls `f` with a restore, unless it has ended.
+    pub(crate) fn with_restore<R>(
         &mut self,
         id: RestoreId,
-        message: &Incoming,
         now: Timestamp,
         out: &mut dyn Host,
-    ) {
-        let Some(restoring) = self.restores.get_mut(&id) else { return };
-        restoring.deadline = now.saturating_add(CHUNK_WAIT);
-        restoring.received_bytes += message.payload.len() as u64;
-        if message.reply.is_empty() {
-            let label = restoring.label();
-            let text = format!("restore for stream {label} requires reply subject for each chunk");
-            out.log(Level::Warn, &text);
-            // The restore ends here, and there is no reply subject for the error.
-            restoring.chunks.push_back((Bytes::new(), Bytes::new()));
-            return self.fail_restore(id, failed(text), now, out);
+        f: impl FnOnce(&mut Restoring, &mut ShardContext<'_>) -> R,
+    ) -> Option<R> {
+        let mut restoring = self.restores.0.remove(&id)?;
+        let result = f(&mut restoring, &mut self.context(now, out));
+        if !restoring.is_ended {
+            self.restores.0.insert(id, restoring);
         }
-        let is_passed_over = restoring.failed.is_some() && !message.payload.is_empty();
-        let chunk =
-            if is_passed_over { Bytes::from_static(PASSED_OVER) } else { message.payload.clone() };
-        restoring.waiting_bytes += chunk.len();
-        restoring.chunks.push_back((message.reply.clone(), chunk));
-        if restoring.waiting_bytes > MAX_WAITING && restoring.failed.is_none() {
-            let error = failed("more chunks than can wait to be unpacked");
-            return self.fail_restore(id, error, now, out);
-        }
-        self.resume_restore(id, now, out);
+        Some(result)
     }
 
-    /// Fails a restore. The unpacked files are removed once no task is running for it.
-    fn fail_restore(&mut self, id: RestoreId, error: ApiError, now: Timestamp, out: &mut dyn Host) {
-        let Some(restoring) = self.restores.get_mut(&id) else { return };
-        restoring.failed.get_or_insert(error);
-        for (_, chunk) in restoring.chunks.iter_mut().filter(|(_, chunk)| !chunk.is_empty()) {
-            *chunk = Bytes::from_static(PASSED_OVER);
-        }
-        restoring.waiting_bytes = restoring.chunks.iter().map(|(_, chunk)| chunk.len()).sum();
-        if !restoring.has_job {
-            restoring.is_placed = false;
-            let (account, dir) = (restoring.account.clone(), restoring.dir.clone());
-            let unpacker = restoring.unpacker.take();
-            self.discard_unpacked(&account, dir, unpacker);
-        }
-        self.resume_restore(id, now, out);
-    }
-
-    /// Starts a task that unpacks the first waiting chunk, unless one is running.
-    fn resume_restore(&mut self, id: RestoreId, now: Timestamp, out: &mut dyn Host) {
-        let Some(restoring) = self.restores.get_mut(&id) else { return };
-        if restoring.has_job {
-            return;
-        }
-        if restoring.failed.is_some() {
-            while let Some((reply, chunk)) = restoring.chunks.pop_front() {
-                if chunk.is_empty() {
-                    let error = restoring.failed.take().unwrap_or_default();
-                    return self.end_restore(id, &reply, Err(error), now, out);
-                }
-                restoring.waiting_bytes -= chunk.len();
-                out.send(&restoring.account, ClientId::API, Outgoing::plain(&reply, b""));
-            }
-            return;
-        }
-        let Some((_, chunk)) = restoring.chunks.front().cloned() else { return };
-        let Some(mut unpacker) = restoring.unpacker.take() else { return };
-        self.start_restore_task(id, move || {
-            if chunk.is_empty() {
-                return Step::Complete(unpacker.finish(now).map(Box::new));
-            }
-            unpacker.feed(&chunk);
-            let more = unpacker.unpack(now);
-            Step::Unpacked(Box::new(unpacker), more)
-        });
-    }
-
-    fn start_restore_task(&mut self, id: RestoreId, work: impl FnOnce() -> Step + Send + 'static) {
-        let Some(restoring) = self.restores.get_mut(&id) else { return };
-        restoring.has_job = true;
-        let account = restoring.account.clone();
-        self.spawn(JobClass::Long, &account, work, move |shard, step, now, out| {
-            shard.end_restore_task(id, step, now, out)
-        });
-    }
-
-    /// Handles a finished restore task.
-    fn end_restore_task(&mut self, id: RestoreId, step: Step, now: Timestamp, out: &mut dyn Host) {
-        let Some(restoring) = self.restores.get_mut(&id) else { return };
-        restoring.has_job = false;
-        restoring.deadline = now.saturating_add(CHUNK_WAIT);
-        if let Some(error) = restoring.failed.clone() {
-            let account = restoring.account.clone();
-            match step {
-                Step::Placed(Ok((placed, _))) => self.discard_store(&account, placed.store),
-                other => self.spawn_free(&account, other),
-            }
-            return self.fail_restore(id, error, now, out);
-        }
-        let error = match step {
-            Step::Unpacked(mut unpacker, Ok(true)) => {
-                let task = move || {
-                    let more = unpacker.unpack(now);
-                    Step::Unpacked(unpacker, more)
-                };
-                return self.start_restore_task(id, task);
-            }
-            Step::Unpacked(unpacker, Ok(false)) => {
-                restoring.unpacker = Some(*unpacker);
-                if let Some((reply, chunk)) = restoring.chunks.pop_front() {
-                    restoring.waiting_bytes -= chunk.len();
-                    let account = &restoring.account;
-                    out.send(account, ClientId::API, Outgoing::plain(&reply, b""));
-                }
-                return self.resume_restore(id, now, out);
-            }
-            Step::Complete(Ok(complete)) => match self.place_restored(id, complete, now) {
-                Ok(()) => return,
-                Err(error) => error,
-            },
-            Step::Placed(Ok((placed, ids))) => match self.take_in(id, *placed, ids, now, out) {
-                Ok(()) => return,
-                Err(error) => error,
-            },
-            Step::Unpacked(unpacker, Err(error)) => {
-                restoring.unpacker = Some(*unpacker);
-                error
-            }
-            Step::Complete(Err(error)) | Step::Placed(Err(error)) => error,
+    fn end_restore_job(&mut self, id: RestoreId, step: Step, now: Timestamp, out: &mut dyn Host) {
+        let outcome = match self.with_restore(id, now, out, |it, cx| it.end_job(step, cx)).flatten()
+        {
+            Some(Step::Complete(it)) => it.and_then(|it| self.place_restored(id, it, now, out)),
+            Some(Step::Placed(it)) => it.and_then(|(it, ids)| self.take_in(id, *it, ids, now, out)),
+            Some(Step::Unpacked(..)) | None => Ok(()),
         };
-        self.fail_restore(id, error, now, out);
-    }
-
-    /// Ends a restore whose client has stopped sending chunks.
-    pub(crate) fn tick_restore(&mut self, id: RestoreId, now: Timestamp, out: &mut dyn Host) {
-        let Some(restoring) = self.restores.get(&id) else { return };
-        if restoring.deadline > now || !restoring.chunks.is_empty() {
-            // While chunks wait to be unpacked, the delay is not the client's.
-            let deadline = restoring.deadline.max(now.saturating_add(CHUNK_WAIT));
-            return self.schedule.arm(Asset::Restore(id), Some(deadline));
+        if let Err(error) = outcome {
+            self.with_restore(id, now, out, |it, cx| it.fail(error, cx));
         }
-        let text = format!("restore for stream {} is stalled", restoring.label());
-        out.log(Level::Warn, &text);
-        self.forget_restore(id, out);
     }
 
     /// Starts a task that moves a complete stream into place and opens it.
@@ -337,8 +399,9 @@ impl Shard {
         id: RestoreId,
         complete: Box<Complete>,
         now: Timestamp,
+        out: &mut dyn Host,
     ) -> Result<(), ApiError> {
-        let Some(restoring) = self.restores.get(&id) else {
+        let Some(restoring) = self.restores.0.get(&id) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
         // The checks made at the start of the restore may no longer hold.
@@ -347,18 +410,17 @@ impl Shard {
             &restoring.account,
             &restoring.config,
         )?;
-        if let Some(restoring) = self.restores.get_mut(&id) {
-            restoring.is_placed = true;
-            restoring.config = config.clone();
-        }
-        let created = self.restores.get(&id).and_then(|restoring| restoring.created);
+        let (created, checked) = (restoring.created, config.clone());
         let task = move || {
             Step::Placed(complete.place(&config, created, now).map(|mut placed| {
                 let ids = RecentIds::of(&mut *placed.store, now);
                 (Box::new(placed), ids)
             }))
         };
-        self.start_restore_task(id, task);
+        self.with_restore(id, now, out, |restoring, cx| {
+            (restoring.is_placed, restoring.config) = (true, checked);
+            restoring.spawn(cx, task);
+        });
         Ok(())
     }
 
@@ -374,18 +436,11 @@ impl Shard {
         }
         let planner = self.catalog.planner(account);
         let config = planner.restore(assignments, requested)?;
-        if self.settings.clustered.is_none() {
+        if self.settings().clustered.is_none() {
             check_replicas(&config)?;
         }
         planner.check_subjects(Scope::Server(assignments), &config)?;
         Ok(config)
-    }
-
-    /// Whether a restored stream of that name is being moved into place.
-    pub(crate) fn is_being_placed(&self, account: &str, name: &str) -> bool {
-        self.restores.values().any(|restoring| {
-            restoring.is_placed && restoring.account == account && restoring.config.name == name
-        })
     }
 
     /// Adds a placed stream to the engine, then its consumers in steps, and ends the restore.
@@ -398,7 +453,7 @@ impl Shard {
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
         let Placed { store, meta, consumers, consumers_in_memory, claim } = placed;
-        let Some(restoring) = self.restores.get_mut(&restore) else {
+        let Some(restoring) = self.restores.0.get_mut(&restore) else {
             return Err(ErrorKind::StreamNotFound.into());
         };
         restoring.is_placed = false;
@@ -411,28 +466,29 @@ impl Shard {
             checked.map(|_| assignments.assign(account, &config))
         };
         if let Err(error) = assigned {
-            self.discard_store(account, store);
+            self.context(now, out).discard_store(account, store);
             return Err(error);
         }
         let created = if meta.created.is_zero() { now.to_date_time() } else { meta.created };
         let created = created.to_timestamp();
         drop(claim);
-        let id = self.add_stream(account, config.clone(), created, (store, ids), now, out);
-        if let Some(entry) = self.streams.get_mut(&id) {
+        let new = NewStream { account, config: config.clone(), created, is_replica: false };
+        let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
             entry.stream.advise(Action::Create, now);
-        }
-        self.suspend(id, Phase::Starting);
+            entry.suspend(Phase::Starting, cx);
+        });
         let mut opened = Opened::consumers(account, &config, consumers_in_memory);
         let mut consumers = consumers.into_iter();
-        let part = move |engine: &mut Shard, now, out: &mut dyn Host| {
-            if !engine.is_starting(id) {
+        let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
+            let (entry, mut cx) = shard.split(Some(id), now, out);
+            let Some(entry) = entry.filter(|entry| entry.is_starting()) else {
                 return Progress::Done(Err(failed("the stream was removed")));
-            }
+            };
             let recovered = consumers.by_ref().take(MAX_CONSUMERS_PER_TURN).try_for_each(|found| {
                 let consumer = found?;
                 match consumer.offline {
                     Some(reason) => Err(format!("consumer {:?}: {reason}", consumer.name)),
-                    None => engine.recover_consumer(id, consumer, &mut opened, now, out),
+                    None => entry.recover_consumer(consumer, &mut opened, &mut cx),
                 }
             });
             if recovered.is_ok() && consumers.len() > 0 {
@@ -442,15 +498,15 @@ impl Shard {
                 failed(format!("error restoring consumer: {}", error.trim_start()))
             }))
         };
-        let end = move |engine: &mut Shard, recovered: ApiResult<()>, now, out: &mut dyn Host| {
+        let end = move |shard: &mut Shard, recovered: ApiResult<()>, now, out: &mut dyn Host| {
             let is_updated = recovered.is_ok() && meta.config != config;
-            if let Some(entry) = engine.streams.get_mut(&id).filter(|_| is_updated) {
+            if let Some(entry) = shard.streams.get_mut(id).filter(|_| is_updated) {
                 // The store has the configuration already; this publishes the advisory.
                 entry.stream.adopt_config(config, now);
             }
-            engine.begin_restored(restore, id, recovered, now, out);
+            shard.begin_restored(restore, id, recovered, now, out);
         };
-        self.in_steps(part, end, now, out);
+        self.run_step(steps(part, end), now, out);
         Ok(())
     }
 
@@ -463,96 +519,62 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let restoring = self.restores.get_mut(&restore);
+        let restoring = self.restores.0.get_mut(&restore);
         if let Some(restoring) = restoring.filter(|found| found.failed.is_none() && outcome.is_ok())
         {
             let reply = restoring.chunks.pop_front().map(|(reply, _)| reply).unwrap_or_default();
-            self.begin_stream(stream, now, out);
-            return self.end_restore(restore, &reply, Ok(stream), now, out);
+            let info = self.with_stream(stream, now, out, |entry, cx| {
+                entry.begin_stream(cx);
+                entry.stream_info(InfoOptions { versions: true, ..InfoOptions::default() }, cx)
+            });
+            self.with_restore(restore, now, out, |it, cx| it.end(&reply, Ok(info), cx));
+            return;
         }
         // Report only the first error.
-        let fail = move |engine: &mut Shard, _, now, out: &mut dyn Host| {
-            engine.fail_restore(restore, outcome.err().unwrap_or_default(), now, out);
+        let fail = move |shard: &mut Shard, _, now, out: &mut dyn Host| {
+            let error = outcome.err().unwrap_or_default();
+            shard.with_restore(restore, now, out, |it, cx| it.fail(error, cx));
         };
-        if self.is_starting(stream) {
+        if self.entry(stream).is_some_and(StreamEntry::is_starting) {
             self.delete_stream(stream, fail, now, out);
         } else {
             fail(self, Ok(None), now, out);
         }
     }
+}
 
+impl ShardContext<'_> {
     /// Deletes the store of a stream that was restored in vain.
     fn discard_store(&mut self, account: &str, mut store: Box<dyn Store>) {
         // Report only the first error.
         if let Ok(Some(removal)) = store.start_delete() {
             self.start_removal(account, removal);
         }
-        self.spawn_free(account, store);
-    }
-
-    /// Ends a restore: publishes the advisory, and answers the client if there is a reply subject.
-    fn end_restore(
-        &mut self,
-        id: RestoreId,
-        reply: &[u8],
-        outcome: Result<StreamId, ApiError>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let Some(restoring) = self.forget_restore(id, out) else { return };
-        let Restoring { account, config, received_bytes, client, started, .. } = &restoring;
-        let event = TransferEvent::RestoreComplete(*started, *received_bytes);
-        self.advise_transfer(account, &config.name, event, client, now, out);
-        let call = Call::Stream { stream: &config.name, call: StreamCall::Create };
-        let kind = call.response_type();
-        let size = friendly_bytes(i64::try_from(*received_bytes).unwrap_or(i64::MAX));
-        let (label, took) = (restoring.label(), crate::shard::elapsed(*started, now));
-        let shown = InfoOptions { versions: true, ..InfoOptions::default() };
-        let info = outcome.map(|stream| self.stream_info(stream, shown, now));
-        let json = match info {
-            Ok(body) => {
-                let text = format!("Completed restore of {size} for stream {label} in {took}");
-                out.log(Level::Info, &text);
-                Response { kind, error: None, body }.to_json()
-            }
-            Err(error) => {
-                let why = &error.description;
-                let text = format!("Restore failed for {size} for stream {label} in {took}: {why}");
-                out.log(Level::Warn, &text);
-                Response { kind, error: Some(error), body: EmptyBody {} }.to_json()
-            }
-        };
-        if !reply.is_empty() {
-            out.send(account, ClientId::API, Outgoing::plain(reply, &json));
-        }
-    }
-
-    /// Unsubscribes a restore, and removes its unpacked files unless they were moved into place.
-    fn forget_restore(&mut self, id: RestoreId, out: &mut dyn Host) -> Option<Restoring> {
-        let mut restoring = self.restores.remove(&id)?;
-        self.schedule.forget(Asset::Restore(id));
-        out.unsubscribe_all(Target::Restore(id));
-        self.discard_unpacked(&restoring.account, restoring.dir.clone(), restoring.unpacker.take());
-        Some(restoring)
+        self.jobs.spawn_free(account, store);
     }
 
     /// Removes the leftovers of an account's interrupted restores.
     pub(crate) fn remove_unpacked(&mut self, account: &str) {
         let dir = paths::snapshots(&self.settings.store_dir, account);
-        for entry in self.disk.list(&dir).unwrap_or_default() {
-            self.discard_unpacked(account, dir.join(entry.name), None);
+        for entry in self.files.disk().list(&dir).unwrap_or_default() {
+            self.remove_temporary(account, dir.join(entry.name));
         }
     }
 
-    /// Has other threads free what was unpacked. No other restore gets the directory's name.
-    fn discard_unpacked(&mut self, account: &str, dir: PathBuf, unpacker: Option<Unpacker>) {
-        if let Some(unpacker) = unpacker {
-            self.spawn_free(account, unpacker);
-        }
-        if self.disk.exists(&dir) {
-            let mut removal = DiskJob::default();
-            removal.remove_dir(self.disk.clone(), dir);
-            self.start_removal(account, Arc::new(removal));
+    /// The plan for building a restored stream.
+    fn plan(&self, account: &str, config: &StreamConfig, dir: &Path) -> Plan {
+        let usage = self.accounts.get(account).map(|state| state.usage.clone()).unwrap_or_default();
+        let room_for_files = self.catalog.planner(account).room_for_archive(config);
+        Plan {
+            files: self.files.while_serving(),
+            account: account.to_owned(),
+            config: config.clone(),
+            dir: dir.to_owned(),
+            consumer_limits: self.accounts.consumer_limits(account, config.num_replicas),
+            // The stream may also use its own reservation.
+            room: room_for_files.saturating_add(u64::try_from(config.max_bytes).unwrap_or(0)),
+            room_for_files,
+            claim: Claim::new(self.catalog.usage.clone(), &usage, config),
         }
     }
 }

@@ -16,18 +16,19 @@ use crate::consumer::Consumer;
 use crate::consumer::store::codec;
 use crate::consumer::store::files::encode_meta;
 use crate::consumer::store::state::ConsumerState;
-use crate::disk::DiskJob;
 use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
-use crate::shard::api::dispatch::{ApiResult, PendingRequest, Request, Served};
-use crate::shard::assets::offline::STREAM_CLOSED;
+use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
 use crate::shard::catalog::AccountCounters;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::run_queue::{Progress, Runnable};
+use crate::shard::scheduler::run_queue::{Progress, Runnable, steps};
 use crate::shard::scheduler::store_queue;
 use crate::shard::timers::Asset;
-use crate::shard::{Delivery, Host, Level, Outgoing, Shard, SnapshotId, StreamId, Target, Watcher};
+use crate::shard::{
+    Delivery, Host, Level, Outgoing, Shard, ShardContext, SnapshotId, StreamEntry, StreamId,
+    Target, Watcher,
+};
 use crate::store;
 use crate::store::Store;
 use crate::store::error::StoreResult;
@@ -36,12 +37,11 @@ use crate::types::StreamState;
 use crate::util::clock::ClockStep;
 use crate::util::time::{DateTime, Timestamp};
 use serde_json::Value;
-use std::collections::BTreeSet;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 const DEFAULT_CHUNK_BYTES: i64 = 128 << 10;
@@ -106,6 +106,8 @@ enum Phase {
     Interest,
     /// Slots.
     Sending,
+    /// Nothing.
+    Ended,
 }
 
 /// How a snapshot ends.
@@ -141,8 +143,32 @@ impl<'a> End<'a> {
     }
 }
 
+/// The snapshots that a shard sends.
+///
+/// Invariant: one leaves only by [`Snapshot::end`], which notifies its receiver and frees
+/// its subscription, timer and files.
+#[derive(Default)]
+pub(crate) struct Snapshots {
+    by_id: BTreeMap<SnapshotId, Box<Snapshot>>,
+    /// See [`ShardContext::set_old_peers`].
+    has_old_peers: bool,
+}
+
+impl Snapshots {
+    pub fn targets(&self) -> impl Iterator<Item = Target> {
+        self.by_id.keys().copied().map(Target::SnapshotAck)
+    }
+
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        for snapshot in self.by_id.values_mut() {
+            step.shift([&mut snapshot.started].into_iter().chain(&mut snapshot.deadline));
+        }
+    }
+}
+
 /// A snapshot being sent.
 pub(crate) struct Snapshot {
+    id: SnapshotId,
     stream: StreamId,
     /// Where removed messages are kept; `None` if they are not.
     dir: Option<PathBuf>,
@@ -151,9 +177,8 @@ pub(crate) struct Snapshot {
     allowance: Allowance,
     account: String,
     name: String,
-    archive: Arc<Archive>,
-    /// A job is reading the archive.
-    reading: bool,
+    /// The unread rest of the archive, unless a job is reading it.
+    archive: Option<Box<dyn Read + Send>>,
     state: StreamState,
     /// Bytes that the stream held.
     bytes: u64,
@@ -173,9 +198,164 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Follows a step of the wall clock.
-    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift([&mut self.started].into_iter().chain(&mut self.deadline));
+    /// Runs one turn of a snapshot.
+    pub(crate) fn step(&mut self, cx: &mut ShardContext<'_>) {
+        self.queued = false;
+        match self.phase {
+            Phase::Start => self.announce(cx),
+            Phase::Interest | Phase::Ended => {}
+            Phase::Sending => self.read_chunks(cx),
+        }
+    }
+
+    fn announce(&mut self, cx: &mut ShardContext<'_>) {
+        let state = std::mem::take(&mut self.state);
+        let event = TransferEvent::SnapshotCreate(&state);
+        cx.advise_transfer(&self.account, &self.name, event, &self.client);
+        let to = Delivery { subject: &self.deliver_subject, queue: None };
+        // Wait for a subscription to exactly this subject: clients with a wildcard subscription for all their replies
+        // add a literal one after the response to their request arrives.
+        if cx.out.watch(&self.account, Some(to), Watcher::Snapshot(self.id)) {
+            self.start_sending(cx);
+        } else {
+            self.phase = Phase::Interest;
+            self.deadline = Some(cx.now.saturating_add(INTEREST_WAIT));
+            cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+        }
+    }
+
+    fn start_sending(&mut self, cx: &mut ShardContext<'_>) {
+        self.phase = Phase::Sending;
+        self.deadline = Some(cx.now.saturating_add(ACK_WAIT));
+        cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+        self.queue(cx);
+    }
+
+    fn queue(&mut self, cx: &mut ShardContext<'_>) {
+        if self.phase == Phase::Sending
+            && self.free_slots > 0
+            && !self.queued
+            && self.archive.is_some()
+        {
+            self.queued = true;
+            cx.ready.push(Runnable::Snapshot(self.id));
+        }
+    }
+
+    /// Queues a job that reads chunks for the free slots.
+    fn read_chunks(&mut self, cx: &mut ShardContext<'_>) {
+        let Some(mut archive) = self.archive.take() else { return };
+        let (id, bytes) = (self.id, self.chunk_bytes);
+        let wanted = self.free_slots.min((TURN_BYTES / bytes).max(1));
+        let read = move || (read_archive(&mut archive, wanted, bytes), archive);
+        cx.jobs.spawn(JobClass::ArchiveRead, "", read, move |shard, (chunks, rest), now, out| {
+            shard.context(now, out).with_snapshot(id, |snapshot, cx| {
+                snapshot.archive = Some(rest);
+                snapshot.send_chunks(chunks, cx);
+            });
+        });
+    }
+
+    /// Sends the chunks that were read.
+    fn send_chunks(&mut self, (chunks, error): Chunks, cx: &mut ShardContext<'_>) {
+        let to = self.deliver_subject.as_bytes();
+        let from = self.stream.client();
+        let mut is_last = false;
+        for chunk in &chunks {
+            let message = Outgoing::plain(to, chunk);
+            if chunk.len() < self.chunk_bytes {
+                is_last = true;
+                if !chunk.is_empty() {
+                    cx.out.send(&self.account, from, message);
+                }
+                break;
+            }
+            self.free_slots = self.free_slots.saturating_sub(1);
+            self.chunks += 1;
+            let reply = format!("{}.{}.{}", self.ack_prefix, chunk.len(), self.chunks);
+            cx.out.send(&self.account, from, Outgoing { reply: reply.as_bytes(), ..message });
+        }
+        if let Some(error) = error {
+            return self.end(End::Failed(&error.to_string()), cx);
+        }
+        if is_last {
+            return self.end(End::Complete, cx);
+        }
+        self.deadline = Some(cx.now.saturating_add(ACK_WAIT));
+        cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+        self.queue(cx);
+    }
+
+    /// Frees a slot after a chunk was acknowledged.
+    pub(crate) fn acknowledged(&mut self, cx: &mut ShardContext<'_>) {
+        self.free_slots = self.free_slots.saturating_add(1);
+        self.queue(cx);
+    }
+
+    /// Handles a change of interest in the deliver subject.
+    pub(crate) fn interest_changed(&mut self, active: bool, cx: &mut ShardContext<'_>) {
+        match self.phase {
+            Phase::Interest if active => self.start_sending(cx),
+            Phase::Sending if !active => {
+                let subject = self.deliver_subject.as_bytes();
+                if !cx.out.has_interest(&self.account, subject) {
+                    self.end(End::NoInterest, cx);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a snapshot's deadline.
+    pub(crate) fn tick(&mut self, cx: &mut ShardContext<'_>) {
+        if self.deadline.is_none_or(|deadline| deadline > cx.now) {
+            return cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+        }
+        match self.phase {
+            Phase::Start | Phase::Ended => {}
+            Phase::Interest => self.start_sending(cx),
+            Phase::Sending if self.free_slots == 0 => {
+                self.end(End::NoFlowResponse, cx);
+            }
+            // Slots are free, so the delay is this server's.
+            Phase::Sending => {
+                self.deadline = Some(cx.now.saturating_add(ACK_WAIT));
+                cx.schedule.arm(Asset::Snapshot(self.id), self.deadline);
+            }
+        }
+    }
+
+    /// Ends a snapshot with an empty message that carries the status.
+    fn end(&mut self, end: End<'_>, cx: &mut ShardContext<'_>) {
+        self.phase = Phase::Ended;
+        cx.schedule.forget(Asset::Snapshot(self.id));
+        cx.out.unsubscribe_all(Target::SnapshotAck(self.id));
+        cx.out.watch(&self.account, None, Watcher::Snapshot(self.id));
+        // A receiver that got no whole chunk expects no status.
+        let is_small = matches!(end, End::Complete) && self.chunks == 0;
+        let header = if is_small { String::new() } else { end.header() };
+        let to = self.deliver_subject.as_bytes();
+        let message = Outgoing { header: header.as_bytes(), ..Outgoing::plain(to, b"") };
+        cx.out.send(&self.account, self.stream.client(), message);
+        let Snapshot { ref account, ref name, bytes, started, .. } = *self;
+        if let Some(dir) = self.dir.take() {
+            cx.remove_temporary(account, dir);
+        }
+        let event = TransferEvent::SnapshotComplete(started, end.error());
+        cx.advise_transfer(&self.account, &self.name, event, &self.client);
+        let size = friendly_bytes(i64::try_from(bytes).unwrap_or(i64::MAX));
+        let took = crate::shard::elapsed(started, cx.now);
+        let label = format!("'{account} > {name}'");
+        match end.error() {
+            None => {
+                let text = format!("Completed snapshot of {size} for stream {label} in {took}");
+                cx.out.log(Level::Info, &text);
+            }
+            Some(error) => {
+                let text = format!("Snapshot of stream {label} failed after {took}: {error}");
+                cx.out.log(Level::Warn, &text);
+            }
+        }
     }
 }
 
@@ -188,53 +368,6 @@ fn sizes(request: &SnapshotRequest) -> (usize, usize) {
     let window = or_default(request.window_size, DEFAULT_WINDOW_BYTES);
     let window = window.clamp(MIN_BYTES, MAX_WINDOW_BYTES).max(chunk);
     (usize::try_from(chunk).unwrap_or(1), usize::try_from(window / chunk).unwrap_or(1))
-}
-
-/// An archive that jobs read. The engine locks it only between two jobs, so the lock is never contended.
-pub(crate) struct Archive {
-    chunk_bytes: usize,
-    parts: Mutex<Parts>,
-}
-
-/// The unread rest of an archive, and the chunks read from it.
-struct Parts {
-    rest: Box<dyn Read + Send>,
-    /// Chunks to be read by the next job.
-    wanted: usize,
-    /// The chunks read; only the archive's last chunk is shorter than the others.
-    chunks: Vec<Vec<u8>>,
-    error: Option<io::Error>,
-}
-
-impl fmt::Debug for Archive {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Archive").field("chunk_bytes", &self.chunk_bytes).finish_non_exhaustive()
-    }
-}
-
-impl Archive {
-    fn parts(&self) -> MutexGuard<'_, Parts> {
-        // A reader that panicked has read less than was wanted, which ends the snapshot.
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Reads the chunks that are wanted.
-    pub(crate) fn read(&self) {
-        let parts = &mut *self.parts();
-        for _ in 0..std::mem::take(&mut parts.wanted) {
-            let mut chunk = Vec::with_capacity(self.chunk_bytes);
-            let limit = self.chunk_bytes as u64;
-            if let Err(error) = (&mut parts.rest).take(limit).read_to_end(&mut chunk) {
-                parts.error = Some(error);
-                return;
-            }
-            let is_last = chunk.len() < self.chunk_bytes;
-            parts.chunks.push(chunk);
-            if is_last {
-                return;
-            }
-        }
-    }
 }
 
 /// The maximum number of consumers whose states are copied in one turn.
@@ -314,439 +447,235 @@ impl TarEntry {
     }
 }
 
-impl Shard {
+impl StreamEntry {
+    /// Sets the consumers that the next backups of a stream take from other servers.
+    pub fn set_remote_consumers(&mut self, consumers: Vec<ConsumerBackup>) {
+        self.remote_consumers = consumers;
+    }
+}
+
+impl ShardContext<'_> {
     /// Says whether the cluster has servers before 2.15. A restore may be placed on one of them, so backups are
     /// written in the tar format then, which every version reads.
     pub fn set_old_peers(&mut self, has_old_peers: bool) {
-        self.has_old_peers = has_old_peers;
+        self.snapshots.has_old_peers = has_old_peers;
     }
 
-    /// Sets the consumers that the next backups of a stream take from other servers.
-    pub fn set_remote_consumers(&mut self, stream: StreamId, consumers: Vec<ConsumerBackup>) {
-        if let Some(entry) = self.streams.get_mut(&stream) {
-            entry.remote_consumers = consumers;
-        }
-    }
-
-    fn check_snapshot(
-        &self,
-        request: &Request<'_>,
-        body: ApiResult<SnapshotRequest>,
-    ) -> ApiResult<(StreamId, SnapshotRequest, Allowance)> {
-        if self.is_offline(request.account, request.call.stream()) {
-            return Err(ErrorKind::StreamSnapshot.with(STREAM_CLOSED));
-        }
-        let stream = self.find_stream(request, request.call.stream())?;
-        let requested = body?;
-        let account = self.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
-        let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
-        Ok((stream, requested, Allowance::take(&account.counters).ok_or_else(too_many)?))
-    }
-
-    /// Starts a snapshot: copies the states of the consumers, and then takes the archive. Many consumers
-    /// are copied in steps. The stream is suspended meanwhile, so that no acknowledgement changes them.
-    pub(crate) fn snapshot_request(
-        &mut self,
-        request: &Request<'_>,
-        body: ApiResult<SnapshotRequest>,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Served {
-        let (id, requested, allowance) = self.check_snapshot(request, body)?;
-        let entry = self.streams.get(&id).ok_or(ErrorKind::StreamNotFound)?;
-        let mut captured = Captured::new(self.is_tar(entry.stream.config()));
-        if requested.no_consumers || entry.consumers.len() <= MAX_CAPTURED_PER_TURN {
-            entry
-                .public_consumers()
-                .filter(|_| !requested.no_consumers)
-                .for_each(|it| captured.add(it));
-            return self.take_archive(request, id, requested, (allowance, captured), now, out);
-        }
-        let mut left = entry.consumer_ids.values().copied().collect::<Vec<_>>().into_iter();
-        let mut captured = Some(captured);
-        self.suspend(id, store_queue::Phase::Starting);
-        let step = move |shard: &mut Shard, _, _: &mut dyn Host| {
-            let ids = left.by_ref().take(MAX_CAPTURED_PER_TURN);
-            if let Some(captured) = &mut captured {
-                ids.filter_map(|id| shard.streams.consumer(id))
-                    .for_each(|entry| captured.add(&entry.consumer));
-            }
-            captured.take_if(|_| left.len() == 0).map_or(Progress::More, Progress::Done)
-        };
-        let pending = PendingRequest::new(request);
-        let then = move |shard: &mut Shard, captured, now, out: &mut dyn Host| {
-            shard.resume(id);
-            let rest = pending.then(move |shard, request, now, out| {
-                shard.take_archive(request, id, requested, (allowance, captured), now, out)
-            });
-            shard.resume_first(id, rest, now, out);
-        };
-        self.in_steps(step, then, now, out);
-        Ok(None)
-    }
-
-    /// Takes the archive of a stream as it is now, with the consumers that were copied from it.
-    fn take_archive(
-        &mut self,
-        request: &Request<'_>,
-        id: StreamId,
-        requested: SnapshotRequest,
-        (allowance, mut consumers): (Allowance, Captured),
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> Served {
-        let Some(entry) = self.streams.get(&id) else {
-            return Err(self.stream_gone(request));
-        };
-        if !requested.no_consumers {
-            consumers.add_remote(&entry.remote_consumers);
-        }
-        let (config, created) = (entry.stream.config().clone(), entry.stream.created());
-        let dir = paths::snapshots(&self.settings.store_dir, request.account)
-            .join(format!("backup-{}", self.random.id()));
-        let check_messages = requested.check_messages;
-        let take = move |store: &mut dyn Store| match consumers {
-            Captured::Tar(entries) => {
-                let consumers = entries.into_iter().map(|entry| entry.encode(now)).collect();
-                let wanted = store::SnapshotRequest { check_messages, consumers, now };
-                Taken { allowance, config, dir: None, archive: store.snapshot(wanted) }
-            }
-            Captured::Backup(backups) => {
-                let archive =
-                    backups.into_iter().collect::<StoreResult<Vec<_>>>().and_then(|consumers| {
-                        let frozen = store.freeze(&dir)?;
-                        let state = StreamState {
-                            consumers: consumers.len() as u64,
-                            ..frozen.state.clone()
-                        };
-                        let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
-                        Ok(store::Snapshot { state, archive })
-                    });
-                Taken { allowance, config, dir: Some(dir), archive }
-            }
-        };
-        self.serve_on_store(
-            request,
-            id,
-            self.cost_of_change(id),
-            take,
-            move |shard, request, taken, now, out| {
-                let started = taken
-                    .and_then(|taken| shard.add_snapshot(request, id, requested, taken, now, out));
-                Ok(Some(request.response(started?)))
-            },
-            now,
-            out,
-        )
-    }
-
-    /// Queues the first turn of a snapshot, which follows the reply.
-    fn add_snapshot(
-        &mut self,
-        request: &Request<'_>,
-        stream: StreamId,
-        requested: SnapshotRequest,
-        taken: Taken,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> ApiResult<SnapshotStarted> {
-        let (Taken { allowance, config, dir, archive: taken }, name) =
-            (taken, request.call.stream());
-        let label = format!("'{} > {name}'", request.account);
-        out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
-        // The check may have found damaged messages, which the stream has to account for.
-        self.mark_dirty(stream);
-        self.pump_stream(stream, now, out);
-        if let (Err(_), Some(dir)) = (&taken, &dir) {
-            self.stop_keeping(request.account, dir.clone());
-        }
-        let taken = taken.map_err(|error| {
-            out.log(Level::Warn, &format!("Snapshot of stream {label} failed: {error}"));
-            ErrorKind::StreamSnapshot.with(error)
-        })?;
-        let id = self.next_id(SnapshotId::new);
-        let (chunk_bytes, free_slots) = sizes(&requested);
-        let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}", self.random.id());
-        let acks = format!("{ack_prefix}.>");
-        out.subscribe(request.account, stream.client(), &acks, None, Target::SnapshotAck(id));
-        let removed_before =
-            self.streams.get(&stream).map_or(0, |entry| entry.stream.removed_bytes());
-        let snapshot = Snapshot {
-            stream,
-            dir,
-            removed_before,
-            allowance,
-            account: request.account.to_owned(),
-            name: name.to_owned(),
-            archive: Arc::new(Archive {
-                chunk_bytes,
-                parts: Mutex::new(Parts {
-                    rest: taken.archive,
-                    wanted: 0,
-                    chunks: Vec::new(),
-                    error: None,
-                }),
-            }),
-            reading: false,
-            bytes: taken.state.bytes,
-            state: taken.state.clone(),
-            deliver_subject: requested.deliver_subject,
-            ack_prefix,
-            chunk_bytes,
-            free_slots,
-            chunks: 0,
-            phase: Phase::Start,
-            deadline: None,
-            queued: true,
-            client: request.requester.info(),
-            started: now,
-        };
-        self.snapshots.insert(id, snapshot);
-        self.ready.push(Runnable::Snapshot(id));
-        Ok(SnapshotStarted { config, state: taken.state })
-    }
-
-    /// Whether a stream's archive is in the form of servers before 2.15. That cannot hold a stream in memory.
-    fn is_tar(&self, config: &StreamConfig) -> bool {
-        self.settings.tar_backups || (self.has_old_peers && config.storage == StorageType::File)
-    }
-
-    /// Runs one turn of a snapshot.
-    pub(crate) fn send_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        snapshot.queued = false;
-        match snapshot.phase {
-            Phase::Start => self.announce_snapshot(id, now, out),
-            Phase::Interest => {}
-            Phase::Sending => self.read_chunks(id),
-        }
-    }
-
-    fn announce_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        let state = std::mem::take(&mut snapshot.state);
-        let (account, name) = (snapshot.account.clone(), snapshot.name.clone());
-        let (client, subject) = (snapshot.client.clone(), snapshot.deliver_subject.clone());
-        let event = TransferEvent::SnapshotCreate(&state);
-        self.advise_transfer(&account, &name, event, &client, now, out);
-        let to = Delivery { subject: &subject, queue: None };
-        // Wait for a subscription to exactly this subject: clients with a wildcard subscription for all their replies
-        // add a literal one after the response to their request arrives.
-        if out.watch(&account, Some(to), Watcher::Snapshot(id)) {
-            self.start_sending(id, now);
-        } else if let Some(snapshot) = self.snapshots.get_mut(&id) {
-            snapshot.phase = Phase::Interest;
-            snapshot.deadline = Some(now.saturating_add(INTEREST_WAIT));
-            self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
-        }
-    }
-
-    fn start_sending(&mut self, id: SnapshotId, now: Timestamp) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        snapshot.phase = Phase::Sending;
-        snapshot.deadline = Some(now.saturating_add(ACK_WAIT));
-        self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
-        self.queue_snapshot(id);
-    }
-
-    fn queue_snapshot(&mut self, id: SnapshotId) {
-        if let Some(snapshot) = self.snapshots.get_mut(&id)
-            && snapshot.phase == Phase::Sending
-            && snapshot.free_slots > 0
-            && !snapshot.queued
-            && !snapshot.reading
-        {
-            snapshot.queued = true;
-            self.ready.push(Runnable::Snapshot(id));
-        }
-    }
-
-    /// Queues a job that reads chunks for the free slots.
-    fn read_chunks(&mut self, id: SnapshotId) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        snapshot.reading = true;
-        let at_once = (TURN_BYTES / snapshot.chunk_bytes).max(1);
-        snapshot.archive.parts().wanted = snapshot.free_slots.min(at_once);
-        let archive = snapshot.archive.clone();
-        self.spawn(
-            JobClass::ArchiveRead,
-            "",
-            move || archive.read(),
-            move |shard, (), now, out| shard.send_chunks(id, now, out),
-        );
-    }
-
-    /// Sends the chunks that were read.
-    fn send_chunks(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        snapshot.reading = false;
-        let (chunks, error) = {
-            let mut parts = snapshot.archive.parts();
-            (std::mem::take(&mut parts.chunks), parts.error.take())
-        };
-        let to = snapshot.deliver_subject.as_bytes();
-        let from = snapshot.stream.client();
-        let mut is_last = false;
-        for chunk in &chunks {
-            let message = Outgoing::plain(to, chunk);
-            if chunk.len() < snapshot.chunk_bytes {
-                is_last = true;
-                if !chunk.is_empty() {
-                    out.send(&snapshot.account, from, message);
-                }
-                break;
-            }
-            snapshot.free_slots = snapshot.free_slots.saturating_sub(1);
-            snapshot.chunks += 1;
-            let reply = format!("{}.{}.{}", snapshot.ack_prefix, chunk.len(), snapshot.chunks);
-            out.send(&snapshot.account, from, Outgoing { reply: reply.as_bytes(), ..message });
-        }
-        if let Some(error) = error {
-            return self.end_snapshot(id, End::Failed(&error.to_string()), now, out);
-        }
-        if is_last {
-            return self.end_snapshot(id, End::Complete, now, out);
-        }
-        snapshot.deadline = Some(now.saturating_add(ACK_WAIT));
-        self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
-        self.queue_snapshot(id);
-    }
-
-    /// Frees a slot after a chunk was acknowledged.
-    pub(crate) fn snapshot_acked(&mut self, id: SnapshotId) {
-        if let Some(snapshot) = self.snapshots.get_mut(&id) {
-            snapshot.free_slots = snapshot.free_slots.saturating_add(1);
-            self.queue_snapshot(id);
-        }
-    }
-
-    /// Handles a change of interest in the deliver subject.
-    pub(crate) fn snapshot_interest(
+    /// Calls `f` with a snapshot, unless it has ended.
+    pub(crate) fn with_snapshot(
         &mut self,
         id: SnapshotId,
-        active: bool,
-        now: Timestamp,
-        out: &mut dyn Host,
+        f: impl FnOnce(&mut Snapshot, &mut Self),
     ) {
-        let Some(snapshot) = self.snapshots.get(&id) else { return };
-        match snapshot.phase {
-            Phase::Interest if active => self.start_sending(id, now),
-            Phase::Sending if !active => {
-                let subject = snapshot.deliver_subject.as_bytes();
-                if !out.has_interest(&snapshot.account, subject) {
-                    self.end_snapshot(id, End::NoInterest, now, out);
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Handles a snapshot's deadline.
-    pub(crate) fn tick_snapshot(&mut self, id: SnapshotId, now: Timestamp, out: &mut dyn Host) {
-        let Some(snapshot) = self.snapshots.get_mut(&id) else { return };
-        if snapshot.deadline.is_none_or(|deadline| deadline > now) {
-            return self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
-        }
-        match snapshot.phase {
-            Phase::Start => {}
-            Phase::Interest => self.start_sending(id, now),
-            Phase::Sending if snapshot.free_slots == 0 => {
-                self.end_snapshot(id, End::NoFlowResponse, now, out);
-            }
-            // Slots are free, so the delay is this server's.
-            Phase::Sending => {
-                snapshot.deadline = Some(now.saturating_add(ACK_WAIT));
-                self.schedule.arm(Asset::Snapshot(id), snapshot.deadline);
-            }
+        let Some(mut snapshot) = self.snapshots.by_id.remove(&id) else { return };
+        f(&mut snapshot, self);
+        if snapshot.phase != Phase::Ended {
+            self.snapshots.by_id.insert(id, snapshot);
         }
     }
 
     /// Aborts the snapshots of a removed stream.
-    pub(crate) fn abort_snapshots_of(
-        &mut self,
-        stream: StreamId,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let of_stream = self.snapshots.iter().filter(|(_, snapshot)| snapshot.stream == stream);
-        for id in of_stream.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.end_snapshot(id, End::Failed("stream closed"), now, out);
+    pub(crate) fn abort_snapshots_of(&mut self, stream: StreamId) {
+        let of_stream = self.snapshots.by_id.values().filter(|snapshot| snapshot.stream == stream);
+        for id in of_stream.map(|snapshot| snapshot.id).collect::<Vec<_>>() {
+            self.with_snapshot(id, |it, cx| it.end(End::Failed("stream closed"), cx));
         }
     }
 
-    /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow client must not fill
-    /// the disk. Over the limit, ends the snapshot on this shard that keeps the most.
-    pub(crate) fn bound_kept_messages(
-        &mut self,
-        stream: StreamId,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let Some(entry) = self.streams.get(&stream) else { return };
+    /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow client
+    /// must not fill the disk. Over the limit, ends the snapshot on this shard that keeps the most.
+    pub(crate) fn bound_kept_messages(&mut self, entry: &StreamEntry) {
+        let keeping = self
+            .snapshots
+            .by_id
+            .values_mut()
+            .filter(|it| it.account == entry.account && it.dir.is_some());
+        let kept = keeping.map(|snapshot| {
+            if snapshot.stream == entry.id {
+                // A snapshot keeps at most what the stream held.
+                let removed = entry.stream.removed_bytes().saturating_sub(snapshot.removed_before);
+                snapshot.allowance.keep(removed.min(snapshot.bytes).try_into().unwrap_or(i64::MAX));
+            }
+            (snapshot.allowance.kept_bytes, snapshot.id)
+        });
+        let Some((1.., id)) = kept.max() else { return };
         let Some(state) = self.accounts.get(&entry.account) else { return };
         let config = entry.stream.config();
-        let server = self.usage.max(config.storage);
+        let server = self.catalog.usage.max(config.storage);
         let limit = state.usage.with_tier(config.num_replicas, |_, limits, _| {
             usage::storage_limit(limits, config.storage)
         });
         let limit = limit.filter(|limit| *limit >= 0).map_or(server, |limit| limit.min(server));
-        let of_account =
-            self.snapshots.iter_mut().filter(|(_, other)| other.account == entry.account);
-        let kept = of_account.filter_map(|(id, snapshot)| {
-            snapshot.dir.as_ref()?;
-            let removed = self.streams.get(&snapshot.stream)?.stream.removed_bytes();
-            // A snapshot keeps at most what the stream held.
-            let kept = removed.saturating_sub(snapshot.removed_before).min(snapshot.bytes);
-            snapshot.allowance.keep(i64::try_from(kept).unwrap_or(i64::MAX));
-            (kept > 0).then_some((kept, *id))
-        });
-        if let Some((_, id)) = kept.max()
-            && state.counters.kept_bytes.load(Ordering::Relaxed) > limit
-        {
+        if state.counters.kept_bytes.load(Ordering::Relaxed) > limit {
             let error = "more was removed from the stream meanwhile than can be kept";
-            self.end_snapshot(id, End::Failed(error), now, out);
+            self.with_snapshot(id, |it, cx| it.end(End::Failed(error), cx));
         }
     }
+}
 
-    /// Deletes the removed messages that were kept for a snapshot.
-    fn stop_keeping(&mut self, account: &str, dir: PathBuf) {
-        if self.disk.exists(&dir) {
-            let mut removal = DiskJob::default();
-            removal.remove_dir(self.disk.clone(), dir);
-            self.start_removal(account, Arc::new(removal));
-        }
+/// Starts a snapshot: copies the states of the consumers, and then takes the archive. Many consumers
+/// are copied in steps. The stream is suspended meanwhile, so that no acknowledgement changes them.
+pub(crate) fn start(
+    entry: &mut StreamEntry,
+    request: &Request<'_>,
+    requested: SnapshotRequest,
+    cx: &mut ShardContext<'_>,
+) -> Served {
+    let account = cx.accounts.get(request.account).ok_or(ErrorKind::NotEnabledForAccount)?;
+    let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
+    let allowance = Allowance::take(&account.counters).ok_or_else(too_many)?;
+    // The form of servers before 2.15 cannot hold a stream in memory.
+    let in_files = entry.stream.config().storage == StorageType::File;
+    let mut captured =
+        Captured::new(cx.settings.tar_backups || (cx.snapshots.has_old_peers && in_files));
+    if requested.no_consumers || entry.consumers.len() <= MAX_CAPTURED_PER_TURN {
+        entry
+            .consumers
+            .public()
+            .filter(|_| !requested.no_consumers)
+            .for_each(|it| captured.add(it));
+        return take_archive(entry, request, requested, (allowance, captured), cx);
     }
-
-    /// Ends a snapshot with an empty message that carries the status.
-    fn end_snapshot(&mut self, id: SnapshotId, end: End<'_>, now: Timestamp, out: &mut dyn Host) {
-        let Some(snapshot) = self.snapshots.remove(&id) else { return };
-        self.schedule.forget(Asset::Snapshot(id));
-        out.unsubscribe_all(Target::SnapshotAck(id));
-        out.watch(&snapshot.account, None, Watcher::Snapshot(id));
-        // A receiver that got no whole chunk expects no status.
-        let is_small = matches!(end, End::Complete) && snapshot.chunks == 0;
-        let header = if is_small { String::new() } else { end.header() };
-        let to = snapshot.deliver_subject.as_bytes();
-        let message = Outgoing { header: header.as_bytes(), ..Outgoing::plain(to, b"") };
-        out.send(&snapshot.account, snapshot.stream.client(), message);
-        let Snapshot { account, name, dir, bytes, started, client, .. } = snapshot;
-        if let Some(dir) = dir {
-            self.stop_keeping(&account, dir);
+    let mut left = entry.consumers.ids().collect::<Vec<_>>().into_iter();
+    let mut captured = Some(captured);
+    entry.suspend(store_queue::Phase::Starting, cx);
+    let step = move |shard: &mut Shard, _, _: &mut dyn Host| {
+        let ids = left.by_ref().take(MAX_CAPTURED_PER_TURN);
+        if let Some(captured) = &mut captured {
+            ids.filter_map(|id| shard.consumer(id)).for_each(|entry| captured.add(&entry.consumer));
         }
-        let event = TransferEvent::SnapshotComplete(started, end.error());
-        self.advise_transfer(&account, &name, event, &client, now, out);
-        let size = friendly_bytes(i64::try_from(bytes).unwrap_or(i64::MAX));
-        let took = crate::shard::elapsed(started, now);
-        let label = format!("'{account} > {name}'");
-        match end.error() {
-            None => {
-                let text = format!("Completed snapshot of {size} for stream {label} in {took}");
-                out.log(Level::Info, &text);
-            }
-            Some(error) => {
-                let text = format!("Snapshot of stream {label} failed after {took}: {error}");
-                out.log(Level::Warn, &text);
-            }
+        captured.take_if(|_| left.len() == 0).map_or(Progress::More, Progress::Done)
+    };
+    let (id, pending) = (entry.id, PendingRequest::new(request));
+    cx.ready.push(Runnable::Step(steps(step, move |shard, captured, now, out| {
+        shard.with_stream(id, now, out, StreamEntry::resume);
+        let (entry, mut cx) = shard.split(Some(id), now, out);
+        pending.resume(entry, &mut cx, |entry, request, cx| {
+            take_archive(entry, request, requested, (allowance, captured), cx)
+        });
+    })));
+    Ok(None)
+}
+
+/// Takes the archive of a stream as it is now, with the consumers that were copied from it.
+fn take_archive(
+    entry: &mut StreamEntry,
+    request: &Request<'_>,
+    requested: SnapshotRequest,
+    (allowance, mut consumers): (Allowance, Captured),
+    cx: &mut ShardContext<'_>,
+) -> Served {
+    let now = cx.now;
+    if !requested.no_consumers {
+        consumers.add_remote(&entry.remote_consumers);
+    }
+    let (config, created) = (entry.stream.config().clone(), entry.stream.created());
+    let dir = paths::snapshots(&cx.settings.store_dir, request.account)
+        .join(format!("backup-{}", cx.random.id()));
+    let check_messages = requested.check_messages;
+    let take = move |store: &mut dyn Store| match consumers {
+        Captured::Tar(entries) => {
+            let consumers = entries.into_iter().map(|entry| entry.encode(now)).collect();
+            let wanted = store::SnapshotRequest { check_messages, consumers, now };
+            Taken { allowance, config, dir: None, archive: store.snapshot(wanted) }
+        }
+        Captured::Backup(backups) => {
+            let archive =
+                backups.into_iter().collect::<StoreResult<Vec<_>>>().and_then(|consumers| {
+                    let frozen = store.freeze(&dir)?;
+                    let state =
+                        StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
+                    let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
+                    Ok(store::Snapshot { state, archive })
+                });
+            Taken { allowance, config, dir: Some(dir), archive }
+        }
+    };
+    let cost = entry.cost_of_change();
+    request.on_store(entry, cost, take, cx, |entry, request, taken, cx| {
+        Ok(Some(request.response(add_snapshot(entry, request, requested, taken, cx)?)))
+    })
+}
+
+/// Queues the first turn of a snapshot, which follows the reply.
+fn add_snapshot(
+    entry: &mut StreamEntry,
+    request: &Request<'_>,
+    requested: SnapshotRequest,
+    taken: Taken,
+    cx: &mut ShardContext<'_>,
+) -> ApiResult<SnapshotStarted> {
+    let (Taken { allowance, config, dir, archive: taken }, name) = (taken, request.call.stream());
+    let label = format!("'{} > {name}'", request.account);
+    cx.out.log(Level::Info, &format!("Starting snapshot for stream {label}"));
+    // The check may have found damaged messages, which the stream has to account for.
+    entry.mark_dirty(cx);
+    entry.pump_stream(cx);
+    if let (Err(_), Some(dir)) = (&taken, &dir) {
+        cx.remove_temporary(request.account, dir.clone());
+    }
+    let taken = taken.map_err(|error| {
+        cx.out.log(Level::Warn, &format!("Snapshot of stream {label} failed: {error}"));
+        ErrorKind::StreamSnapshot.with(error)
+    })?;
+    let id = cx.ids.next(SnapshotId::new);
+    let (chunk_bytes, free_slots) = sizes(&requested);
+    let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}", cx.random.id());
+    let acks = format!("{ack_prefix}.>");
+    cx.out.subscribe(request.account, entry.id.client(), &acks, None, Target::SnapshotAck(id));
+    let snapshot = Snapshot {
+        id,
+        stream: entry.id,
+        dir,
+        removed_before: entry.stream.removed_bytes(),
+        allowance,
+        account: request.account.to_owned(),
+        name: name.to_owned(),
+        archive: Some(taken.archive),
+        bytes: taken.state.bytes,
+        state: taken.state.clone(),
+        deliver_subject: requested.deliver_subject,
+        ack_prefix,
+        chunk_bytes,
+        free_slots,
+        chunks: 0,
+        phase: Phase::Start,
+        deadline: None,
+        queued: true,
+        client: request.requester.info(),
+        started: cx.now,
+    };
+    cx.snapshots.by_id.insert(id, Box::new(snapshot));
+    cx.ready.push(Runnable::Snapshot(id));
+    Ok(SnapshotStarted { config, state: taken.state })
+}
+
+/// Chunks of an archive, and the error that ended the reading, if any.
+type Chunks = (Vec<Vec<u8>>, Option<io::Error>);
+
+/// Reads up to `wanted` chunks. Only the archive's last chunk is shorter than `bytes`.
+fn read_archive(archive: &mut impl Read, wanted: usize, bytes: usize) -> Chunks {
+    let mut chunks: Vec<Vec<u8>> = Vec::new();
+    while chunks.len() < wanted && chunks.last().is_none_or(|last| last.len() == bytes) {
+        let mut chunk = Vec::with_capacity(bytes);
+        if let Err(error) = archive.take(bytes as u64).read_to_end(&mut chunk) {
+            return (chunks, Some(error));
+        }
+        chunks.push(chunk);
+    }
+    (chunks, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_ends_with_its_only_short_chunk() {
+        for (length, expected) in [(3, &[3][..]), (4, &[4, 0]), (9, &[4, 4, 1]), (20, &[4, 4, 4])] {
+            let (chunks, error) = read_archive(&mut io::repeat(0).take(length), 3, 4);
+            assert_eq!(chunks.iter().map(Vec::len).collect::<Vec<_>>(), expected);
+            assert!(error.is_none());
         }
     }
 }

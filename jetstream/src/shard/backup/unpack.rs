@@ -14,14 +14,13 @@ use crate::consumer::config::validate::is_valid_name;
 use crate::consumer::config::{ConsumerLimits, admission, defaults, validate};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::files::ConsumerDirectory;
-use crate::disk::{SharedDisk, remove_dir_if_exists};
+use crate::disk::remove_dir_if_exists;
 use crate::quote::quote;
 use crate::shard::accounts::usage;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::recovery::files::{Files, open_consumer};
 use crate::shard::recovery::paths;
-use crate::shard::{Secrets, Settings};
 use crate::store::error::StoreResult;
 use crate::store::file::FileStore;
 use crate::store::file::compression::StreamDecoder;
@@ -31,7 +30,6 @@ use crate::store::memory::MemoryStore;
 use crate::store::source_positions::ExportedPositions;
 use crate::store::{DiscardNewCheck, Lookup, NewMessage, Store};
 use crate::types::{MessageTtl, StreamSequence};
-use crate::util::parallel::ParallelFor;
 use crate::util::time::{DateTime, Timestamp};
 use crate::util::work_counter;
 use std::fmt::Display;
@@ -54,10 +52,7 @@ pub(crate) fn failed(error: impl Display) -> ApiError {
 
 /// The stream to build, and where to build it.
 pub(crate) struct Plan {
-    pub disk: SharedDisk,
-    pub settings: Settings,
-    pub secrets: Secrets,
-    pub parallel_for: ParallelFor,
+    pub files: Files,
     pub account: String,
     pub config: StreamConfig,
     /// Its directory until it is complete.
@@ -69,13 +64,6 @@ pub(crate) struct Plan {
     pub room_for_files: u64,
     /// The bytes that the restore counts as used.
     pub claim: Claim,
-}
-
-impl Plan {
-    fn files(&self) -> Files<'_> {
-        let Plan { disk, settings, secrets, parallel_for, .. } = self;
-        Files { disk, settings, secrets, parallel_for, is_serving: true }
-    }
 }
 
 /// Unpacks an archive as it arrives.
@@ -156,7 +144,7 @@ impl Unpacker {
             Form::Unknown(..) => Err(failed("unexpected EOF")),
             Form::Files(files) => {
                 files.finish().map_err(|error| refusal(&plan, &error))?;
-                let meta = plan.disk.read(&plan.dir.join(META)).map_err(failed)?;
+                let meta = plan.files.disk().read(&plan.dir.join(META)).map_err(failed)?;
                 let meta: StreamMeta = serde_json::from_slice(&meta).map_err(failed)?;
                 if meta.config.name != plan.config.name {
                     return Err(failed("stream names do not match"));
@@ -173,7 +161,7 @@ impl Unpacker {
 /// Validates the consumers of an unpacked file archive. They are recovered from their files like the
 /// server's own, but a client has written these.
 fn check_archived_consumers(plan: &Plan) -> Result<(), ApiError> {
-    let (files, mut checked) = (plan.files(), Vec::new());
+    let (files, mut checked) = (&plan.files, Vec::new());
     for dir in files.consumer_dirs(&plan.dir) {
         let refuse =
             |error: &str| failed(format!("error restoring consumer: {}", error.trim_start()));
@@ -200,7 +188,7 @@ fn form_of(plan: &Plan, decoder: StreamDecoder, content: &[u8]) -> Form {
         filling.reader.continue_from(decoder, content);
         return Form::Backup(Box::new(filling));
     }
-    let mut files = Restore::new(plan.disk.clone(), &plan.dir, plan.room_for_files);
+    let mut files = Restore::new(plan.files.disk().clone(), &plan.dir, plan.room_for_files);
     files.continue_from(decoder, content);
     Form::Files(Box::new(files))
 }
@@ -258,11 +246,11 @@ struct RestoreWriter {
 impl RestoreWriter {
     fn new(plan: &Plan) -> RestoreWriter {
         let limits = MessageLimits {
-            max_payload: plan.settings.max_payload,
+            max_payload: plan.files.settings().max_payload,
             max_message: u64::try_from(plan.config.max_msg_size).ok(),
         };
         let directory =
-            plan.files().consumer_directory_in(&plan.dir, &plan.account, &plan.config.name);
+            plan.files.consumer_directory_in(&plan.dir, &plan.account, &plan.config.name);
         RestoreWriter {
             reader: BackupReader::new(limits),
             store: None,
@@ -334,7 +322,7 @@ impl RestoreWriter {
         let made = if config.storage == StorageType::Memory {
             MemoryStore::new(config.clone()).map(|store| Filled::Memory(Box::new(store)))
         } else {
-            let files = plan.files();
+            let files = &plan.files;
             files
                 .open_files(&plan.account, config, plan.dir.clone(), self.created, now)
                 .map(|store| Filled::Files(Box::new(store)))
@@ -490,19 +478,19 @@ impl Complete {
             }
             Ok(store)
         };
-        let (files, account) = (plan.files(), plan.account.as_str());
+        let (files, account) = (&plan.files, plan.account.as_str());
         if let Some(store) = memory {
             let consumers = consumers.unwrap_or_default().into_iter().map(Ok).collect();
             let (store, claim) = (update(Box::new(store)).map_err(failed)?, plan.claim);
             return Ok(Placed { store, meta, consumers, consumers_in_memory, claim });
         }
-        let place = paths::stream(&plan.settings.store_dir, account, &config.name);
+        let place = paths::stream(&plan.files.settings().store_dir, account, &config.name);
         let opened = files.move_in(&plan.dir, &place).map_err(failed).and_then(|()| {
             files.restored_store(account, config, &meta, now).and_then(update).map_err(failed)
         });
         let store = opened.inspect_err(|_| {
             // Report only the first error.
-            let _ = remove_dir_if_exists(plan.disk.as_ref(), &place);
+            let _ = remove_dir_if_exists(plan.files.disk().as_ref(), &place);
         })?;
         let consumers = match consumers {
             Some(consumers) => consumers.into_iter().map(Ok).collect(),
@@ -512,22 +500,22 @@ impl Complete {
     }
 }
 
-impl Files<'_> {
+impl Files {
     /// Moves an unpacked archive to the place of its stream.
     fn move_in(&self, dir: &Path, place: &Path) -> std::io::Result<()> {
-        remove_dir_if_exists(self.disk.as_ref(), place)?;
+        remove_dir_if_exists(self.disk().as_ref(), place)?;
         let Some(streams) = place.parent() else { return Ok(()) };
-        self.disk.create_dir_all(streams)?;
+        self.disk().create_dir_all(streams)?;
         // The parent directories, the account's and those in it, may be new too. Sync the outermost first: it may still
         // have to record the removal of a directory of the same name.
         let sync_above = |path: &Path| {
             let above: Vec<&Path> = path.ancestors().skip(1).take(3).collect();
-            above.into_iter().rev().try_for_each(|above| self.disk.sync_dir(above))
+            above.into_iter().rev().try_for_each(|above| self.disk().sync_dir(above))
         };
         sync_above(dir)?;
-        self.disk.rename(dir, place)?;
+        self.disk().rename(dir, place)?;
         if let Some(left) = dir.parent() {
-            self.disk.sync_dir(left)?;
+            self.disk().sync_dir(left)?;
         }
         sync_above(place)
     }

@@ -21,7 +21,7 @@ use super::accounts::usage::{Bytes, ServerUsage};
 use crate::api::error::{ApiError, ErrorKind};
 use crate::config::{StorageType, StreamConfig};
 use crate::overlaps::have_collision;
-use crate::shard::GlobalStreamId;
+use crate::shard::{GlobalStreamId, Settings};
 use crate::stream::context::{BatchCount, Overhead};
 use crate::util::work_counter;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +33,7 @@ use sublist::gsl::GenericSublist;
 const MAX_EXAMINED: usize = 200_000;
 
 /// The state that all shards of a server share.
-pub(super) struct Catalog {
+pub(crate) struct Catalog {
     pub usage: Arc<ServerUsage>,
     pub batch_count: Arc<BatchCount>,
     /// The longest duplicate window of a stream in nanoseconds; 0 for any.
@@ -68,7 +68,7 @@ pub(crate) struct AccountCounters {
 }
 
 /// The streams of all shards, by account.
-pub(super) struct Assignments {
+pub(crate) struct Assignments {
     usage: Arc<ServerUsage>,
     accounts: BTreeMap<String, AccountStreams>,
 }
@@ -109,14 +109,16 @@ fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() 
 }
 
 impl Catalog {
-    pub fn new(usage: Arc<ServerUsage>, max_duplicate_window: i64) -> Catalog {
+    pub fn new(settings: &Settings, shards: usize) -> Catalog {
+        let usage = Arc::new(ServerUsage::new(settings.max_memory, settings.max_store, shards));
+        usage.set_max_consumers(settings.default_max_consumers);
         Catalog {
             assignments: Mutex::new(Assignments {
                 usage: usage.clone(),
                 accounts: BTreeMap::new(),
             }),
             usage,
-            max_duplicate_window,
+            max_duplicate_window: settings.max_duplicate_window,
             accounts: Mutex::default(),
             batch_count: Arc::default(),
             counters: Mutex::default(),

@@ -75,7 +75,7 @@ impl StreamLookup for Visible<'_> {
 
 impl Catalog {
     /// The planner for an account.
-    pub fn planner<'a>(&'a self, account: &'a str) -> Planner<'a> {
+    pub(in crate::shard) fn planner<'a>(&'a self, account: &'a str) -> Planner<'a> {
         Planner { catalog: self, account, limits: self.limits(account) }
     }
 }

@@ -7,7 +7,7 @@ use crate::api::level;
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
 use crate::consumer::config::{ConsumerLimits, admission, defaults, request, update, validate};
-use crate::shard::Shard;
+use crate::shard::ShardContext;
 
 /// All streams and consumers of a cluster.
 pub trait CatalogView {
@@ -85,7 +85,7 @@ pub(crate) fn is_wanted_as_it_is(
     Ok(same)
 }
 
-impl Shard {
+impl ShardContext<'_> {
     /// Plans a request to create a clustered stream.
     ///
     /// # Errors
@@ -122,7 +122,6 @@ impl Shard {
         let (planner, scope) = (self.catalog.planner(account), Scope::Cluster(catalogue));
         let Some(old) = catalogue.stream(account, name).filter(|_| name == requested.name) else {
             planner.validate_update(scope, name, requested, pedantic)?;
-            self.check_online(account, &requested.name)?;
             return Err(ErrorKind::StreamNotFound.into());
         };
         planner.update(scope, old, catalogue.consumers(account, &old.name), requested, pedantic)
@@ -147,7 +146,7 @@ impl Shard {
             return Err(ErrorKind::NoLimits.into());
         }
         let is_tiered = usage.is_some_and(|usage| usage.is_tiered());
-        let mut limits = self.consumer_limits(account, replicas);
+        let mut limits = self.accounts.consumer_limits(account, replicas);
         let new_name = admission::generated_name(self.random.next());
         let others: Vec<_> = catalogue.consumers(account, &stream_name).collect();
         let others = others.iter().copied();

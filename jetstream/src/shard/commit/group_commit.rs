@@ -6,8 +6,8 @@
 
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use crate::config::{PersistMode, StorageType};
-use crate::shard::scheduler::job::{Flush, Job};
-use crate::shard::{Commit, ConsumerId, Host, Shard, StreamId};
+use crate::shard::scheduler::job::Job;
+use crate::shard::{AssetId, Commit, ConsumerId, ShardContext, StreamEntry, StreamId};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ pub(crate) struct SyncState {
 }
 
 /// The directory from which entries were removed: its account, and the removal that replies wait for.
-pub(super) type Vacated = (String, RemovalId);
+pub(crate) type Vacated = (String, RemovalId);
 
 /// What the next commit has to write.
 ///
@@ -95,12 +95,18 @@ impl GroupCommit {
     }
 
     /// Takes those streams, if their time has come.
-    fn take_late(&mut self, now: Timestamp) -> BTreeSet<StreamId> {
+    pub fn take_late(&mut self, now: Timestamp) -> BTreeSet<StreamId> {
         let is_due = self.sync_at.take_if(|at| *at <= now).is_some();
         if is_due { std::mem::take(&mut self.unsynced) } else { BTreeSet::new() }
     }
 
-    fn is_empty(&self) -> bool {
+    /// Takes the directories, consumers and streams that a commit must write.
+    pub fn take(&mut self) -> (BTreeMap<PathBuf, Vacated>, Vec<ConsumerId>, Vec<StreamId>) {
+        use std::mem::take;
+        (take(&mut self.vacated), take(&mut self.hurried), take(&mut self.dirty))
+    }
+
+    pub fn is_empty(&self) -> bool {
         self.dirty.is_empty() && self.hurried.is_empty() && self.vacated.is_empty()
     }
 
@@ -113,136 +119,111 @@ impl GroupCommit {
     }
 }
 
-impl Shard {
-    /// Makes stored data durable, and sends the replies that waited for it.
-    pub fn commit(&mut self, now: Timestamp, out: &mut dyn Host) {
-        self.start_commit(now, out);
-        while let jobs = std::iter::from_fn(|| self.next_job()).collect::<Vec<_>>()
-            && !jobs.is_empty()
-        {
-            self.parallel_for()(jobs.len(), &|at| jobs[at].run());
-            jobs.iter().for_each(|job| self.finish(job, now, out));
-            self.start_commit(now, out);
+impl StreamEntry {
+    /// Starts the sync of a dirty stream, or sends its replies if they need none.
+    pub(crate) fn start_commit(&mut self, cx: &mut ShardContext<'_>) {
+        // A stream whose store is leased rejoins the list when the store returns.
+        if self.is_busy() {
+            return;
         }
+        self.sync.is_dirty = false;
+        let config = self.stream.config();
+        let in_files = config.storage == StorageType::File;
+        let is_async = config.persist_mode == PersistMode::Async;
+        // A replicated stream is durable through its replicas' logs.
+        let is_replicated = self.stream.is_replicated();
+        let is_durable = cx.settings.commit == Commit::Durable && !is_async && !is_replicated;
+        let syncs = in_files && (is_durable || !self.responses.is_empty());
+        if syncs && self.sync.job != SyncJob::None {
+            // A periodic sync is under way. Its end starts another one if that is needed.
+            self.sync = SyncState { is_dirty: true, job: SyncJob::Awaited };
+            return;
+        }
+        if (syncs || !is_replicated) && self.stream.must_make_room() {
+            return self.commit_on_full_disk(cx);
+        }
+        if syncs {
+            if let Some(disk) = self.stream.start_sync() {
+                self.sync.job = SyncJob::Awaited;
+                return cx.jobs.push(&self.account, Job::flush(self.id.into(), disk));
+            }
+        } else if !is_replicated {
+            self.stream.flush();
+            if let Commit::Lazy(interval) = cx.settings.commit
+                && in_files
+            {
+                cx.commits.sync_later(self.id, cx.now.saturating_add(interval));
+            }
+        }
+        self.release_of_stream(false, cx);
+        self.wake_waiting(cx);
+        self.pump_stream(cx);
     }
 
-    /// Starts making stored data durable. Replies that need not wait for the disk are sent at once.
-    pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
-        self.debug_check();
-        for (dir, vacated) in std::mem::take(&mut self.commits.vacated) {
-            self.sync_vacated(dir, vacated);
-        }
-        for id in std::mem::take(&mut self.commits.hurried) {
-            self.write_consumer(id, now);
-        }
-        for id in std::mem::take(&mut self.commits.dirty) {
-            // A stream whose store is leased rejoins the list when the store returns.
-            let entry = self.streams.get_mut(&id).filter(|entry| !entry.is_busy());
-            let Some(entry) = entry else { continue };
-            entry.sync.is_dirty = false;
-            let config = entry.stream.config();
-            let in_files = config.storage == StorageType::File;
-            let is_async = config.persist_mode == PersistMode::Async;
-            let is_durable = self.settings.commit == Commit::Durable && !is_async;
-            // A replicated stream is durable through its replicas' logs.
-            let is_replicated = entry.stream.is_replicated();
-            let is_durable = is_durable && !is_replicated;
-            let syncs = in_files && (is_durable || !entry.responses.is_empty());
-            if syncs && entry.sync.job != SyncJob::None {
-                // A periodic sync is under way. Its end starts another one if that is needed.
-                entry.sync = SyncState { is_dirty: true, job: SyncJob::Awaited };
-                continue;
-            }
-            if (syncs || !is_replicated) && entry.stream.must_make_room() {
-                self.commit_on_full_disk(id);
-                continue;
-            }
-            if syncs {
-                if let Some(disk) = entry.stream.start_sync() {
-                    entry.sync.job = SyncJob::Awaited;
-                    self.jobs.push(&entry.account, Job::flush(Flush::Stream(id), disk));
-                    continue;
-                }
-            } else if !is_replicated {
-                entry.stream.flush();
-                if let Commit::Lazy(interval) = self.settings.commit
-                    && in_files
-                {
-                    self.commits.sync_later(id, now.saturating_add(interval));
-                }
-            }
-            self.release_of_stream(id, false, out);
-            self.wake_waiting(id);
-            self.pump_stream(id, now, out);
+    /// Syncs what was acknowledged without a sync, now that the interval is over.
+    pub(crate) fn sync_late(&mut self, cx: &mut ShardContext<'_>) {
+        if self.is_busy() || self.sync.job != SyncJob::None {
+            cx.commits.sync_later(self.id, cx.now.saturating_add(WAIT_FOR_STORE));
+        } else if let Some(disk) = self.stream.start_sync() {
+            self.sync.job = SyncJob::Background;
+            cx.jobs.push(&self.account, Job::flush(self.id.into(), disk));
         }
     }
 
     /// Sends the replies that waited for a stream. `is_behind` means that another sync is needed.
-    pub(crate) fn release_of_stream(&mut self, id: StreamId, is_behind: bool, out: &mut dyn Host) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        if !entry.responses.is_empty() && entry.subject_changes.is_none() {
-            let failed = entry.stream.write_error().map(ToString::to_string);
-            let keeps_removals = entry.stream.store().keeps_removals();
-            let due = take_due(&mut entry.responses, is_behind && failed.is_none());
+    pub(crate) fn release_of_stream(&mut self, is_behind: bool, cx: &mut ShardContext<'_>) {
+        if !self.responses.is_empty() && !self.subscriptions.is_changing() {
+            let failed = self.stream.write_error().map(ToString::to_string);
+            let keeps_removals = self.stream.store().keeps_removals();
+            let due = take_due(&mut self.responses, is_behind && failed.is_none());
             // Removals succeed on a full disk, even though nothing can be stored.
             let is_kept = |response: &PendingReply| keeps_removals && response.removes;
             let (kept, others) = due.into_iter().partition(is_kept);
-            self.release(kept, None, out);
-            self.release(others, failed.as_deref(), out);
+            self.release(kept, None, cx);
+            self.release(others, failed.as_deref(), cx);
         }
-    }
-
-    /// Whether [`Shard::start_commit`] has something to do.
-    pub fn has_uncommitted(&self) -> bool {
-        !self.commits.is_empty()
-    }
-
-    /// Whether so many replies wait for the disk that the driver must stop dispatching messages until some are sent: a
-    /// slow disk must hold publishers back, not fill the memory.
-    pub fn is_congested(&self) -> bool {
-        self.replies.is_full() || self.backlog.is_full()
     }
 
     /// Handles a finished sync or write, or records it until its stream is no longer busy.
-    pub(crate) fn end_flush(&mut self, flush: Flush, now: Timestamp, out: &mut dyn Host) {
-        let stream = match flush {
-            Flush::Stream(id) => Some(id),
-            Flush::Consumer(id) => self.streams.consumer(id).map(|entry| entry.stream),
-        };
-        match stream.and_then(|id| self.busy_queue(id)) {
+    pub(crate) fn end_flush(&mut self, flush: AssetId, cx: &mut ShardContext<'_>) {
+        match self.busy_queue() {
             Some(queue) => queue.record_flush(flush),
-            None => self.apply_flush(flush, now, out),
+            None => self.apply_flush(flush, cx),
         }
     }
 
-    pub(crate) fn apply_flush(&mut self, flush: Flush, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn apply_flush(&mut self, flush: AssetId, cx: &mut ShardContext<'_>) {
         match flush {
-            Flush::Stream(id) => self.end_sync(id, now, out),
-            Flush::Consumer(id) => self.end_write(id, now, out),
+            AssetId::Stream(_) => self.end_sync(cx),
+            AssetId::Consumer(id) => self.end_write(id, cx),
         }
     }
 
     /// Handles a stream's finished sync.
-    fn end_sync(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        let is_behind = entry.stream.end_sync();
-        entry.is_new = false;
-        self.commits.end_sync(id, &mut entry.sync, is_behind);
-        self.release_of_stream(id, is_behind, out);
-        self.wake_waiting(id);
-        self.pump_stream(id, now, out);
+    fn end_sync(&mut self, cx: &mut ShardContext<'_>) {
+        let is_behind = self.stream.end_sync();
+        self.is_new = false;
+        cx.commits.end_sync(self.id, &mut self.sync, is_behind);
+        self.release_of_stream(is_behind, cx);
+        self.wake_waiting(cx);
+        self.pump_stream(cx);
     }
 
     /// Handles a finished write of a consumer's state.
-    fn end_write(&mut self, id: ConsumerId, now: Timestamp, out: &mut dyn Host) {
-        let written = self.with_consumer(id, now, out, |entry, _| entry.consumer.end_write());
+    fn end_write(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        let written = self.with_consumer(id, cx, |entry, _| entry.consumer.end_write());
         let failed = written.and_then(Result::err).map(|error| error.to_string());
-        self.release_of_consumer(id, failed.as_deref(), out);
+        self.release_of_consumer(id, failed.as_deref(), cx);
     }
 
     /// Sends the replies that waited for a consumer to be written.
-    fn release_of_consumer(&mut self, id: ConsumerId, failed: Option<&str>, out: &mut dyn Host) {
-        let Some(entry) = self.streams.consumer_mut(id) else { return };
+    fn release_of_consumer(
+        &mut self,
+        id: ConsumerId,
+        failed: Option<&str>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        let Some(entry) = self.consumers.get_mut(id) else { return };
         if entry.responses.is_empty() {
             return;
         }
@@ -250,46 +231,29 @@ impl Shard {
         let due = take_due(&mut entry.responses, is_behind);
         if !entry.responses.is_empty() {
             entry.consumer.hurry();
-            self.commits.hurry(id);
+            cx.commits.hurry(id);
         }
-        let stream = entry.stream;
-        if failed.is_none() && self.streams.get(&stream).is_some_and(|stream| stream.is_new) {
+        if failed.is_none() && self.is_new {
             // The new stream is not durable yet, and without it the consumer would be lost.
-
             for response in due {
-                self.hold(SyncTarget::Stream(stream), response, out);
+                self.hold(SyncTarget::Stream, response, cx);
             }
         } else {
-            self.release(due, failed, out);
+            self.release(due, failed, cx);
         }
     }
 
     /// Wakes the consumers that waited for more of a stream to become deliverable.
-    pub(crate) fn wake_waiting(&mut self, id: StreamId) {
-        if let Some(entry) = self.streams.get_mut(&id) {
-            self.ready.wake(&mut entry.parked);
-        }
+    pub(crate) fn wake_waiting(&mut self, cx: &mut ShardContext<'_>) {
+        cx.ready.wake(&mut self.parked);
     }
 
     /// Starts writing a consumer's state, if that is due.
-    pub(crate) fn write_consumer(&mut self, id: ConsumerId, now: Timestamp) {
-        if let Some(entry) = self.streams.consumer_mut(id)
-            && let Some(disk) = entry.consumer.start_write(now)
+    pub(crate) fn write_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        if let Some(entry) = self.consumers.get_mut(id)
+            && let Some(disk) = entry.consumer.start_write(cx.now)
         {
-            self.jobs.push("", Job::flush(Flush::Consumer(id), disk));
-        }
-    }
-
-    /// Syncs the streams that have acknowledged data without syncing it, once the interval is over.
-    pub(crate) fn sync_late(&mut self, now: Timestamp) {
-        for id in self.commits.take_late(now) {
-            let Some(entry) = self.streams.get_mut(&id) else { continue };
-            if entry.is_busy() || entry.sync.job != SyncJob::None {
-                self.commits.sync_later(id, now.saturating_add(WAIT_FOR_STORE));
-            } else if let Some(disk) = entry.stream.start_sync() {
-                entry.sync.job = SyncJob::Background;
-                self.jobs.push(&entry.account, Job::flush(Flush::Stream(id), disk));
-            }
+            cx.jobs.push("", Job::flush(AssetId::Consumer(id), disk));
         }
     }
 }

@@ -10,11 +10,12 @@ use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::config::StorageType;
 use crate::consumer::info::RESET_TYPE;
 use crate::disk::{DiskJob, hide_dir};
-use crate::shard::api::dispatch::ApiResponse;
+use crate::shard::api::request::ApiResponse;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::{
-    ById, ClientId, Commit, ConsumerId, GroupId, Host, Level, Outgoing, Shard, StreamId,
+    ById, ClientId, Commit, ConsumerId, GroupId, Host, Level, Outgoing, ShardContext, ShardEvent,
+    StreamEntry,
 };
 use crate::util::clock::ClockStep;
 use crate::util::meter::{Charge, Meter};
@@ -35,9 +36,9 @@ pub(crate) struct RemovalId(u64);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SyncTarget {
     /// A stream that was created or updated.
-    Stream(StreamId),
+    Stream,
     /// A stream from which messages were removed.
-    Messages(StreamId),
+    Messages,
     /// A consumer that was changed.
     Consumer(ConsumerId),
     /// A consumer that was created; it starts delivering after the reply is sent.
@@ -179,16 +180,16 @@ const DELAY: Duration = Duration::from_millis(500);
 const MAX_DELAYED: usize = 10_000;
 
 /// A reply that waits for its time.
-pub(crate) struct Delayed {
+struct Delayed {
     at: Timestamp,
-    pub account: String,
-    pub reply: Bytes,
-    pub json: Vec<u8>,
+    account: String,
+    reply: Bytes,
+    json: Vec<u8>,
 }
 
 /// The replies of a shard that no stream or consumer holds, and the count of all that wait for the disk.
 ///
-/// Invariant: an API reply counts from [`Shard::hold`] until it is dropped, wherever it is kept.
+/// Invariant: an API reply counts from [`StreamEntry::hold`] until it is dropped, wherever it is kept.
 #[derive(Default)]
 pub(crate) struct PendingReplies {
     api_replies: Meter,
@@ -234,7 +235,7 @@ impl PendingReplies {
     }
 
     /// The next delayed reply whose time has come.
-    pub fn pop_due(&mut self, now: Timestamp) -> Option<Delayed> {
+    fn pop_due(&mut self, now: Timestamp) -> Option<Delayed> {
         self.deadline().filter(|at| *at <= now).and_then(|_| self.delayed.pop_front())
     }
 
@@ -245,75 +246,70 @@ impl PendingReplies {
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.delayed.iter_mut().map(|delayed| &mut delayed.at));
     }
+
+    /// Sends the delayed replies whose time has come.
+    pub fn send_delayed(&mut self, now: Timestamp, out: &mut dyn Host) {
+        while let Some(Delayed { account, reply, json, .. }) = self.pop_due(now) {
+            if !reply.is_empty() {
+                out.send(&account, ClientId::API, Outgoing::plain(&reply, &json));
+            }
+        }
+    }
+
+    /// Holds a reply that has no stream. It waits only for a removal that is not durable yet.
+    pub fn hold(
+        &mut self,
+        awaited: Option<SyncTarget>,
+        response: PendingReply,
+        out: &mut dyn Host,
+    ) {
+        if let Some(SyncTarget::Removal(id)) = awaited
+            && let Some(responses) = self.removals.get_mut(&id)
+        {
+            responses.push(PendingReply { _charge: Some(self.api_replies.charge(1)), ..response });
+        } else {
+            response.send(None, out);
+        }
+    }
 }
 
-impl Shard {
+impl StreamEntry {
     /// Sends a reply when what it waits for is durable.
     pub(crate) fn hold(
         &mut self,
         awaited: SyncTarget,
         mut response: PendingReply,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) {
-        response._charge = Some(self.replies.api_replies.charge(1));
-        let responses = match awaited {
-            SyncTarget::Stream(id) | SyncTarget::Messages(id) => {
-                let removes = matches!(awaited, SyncTarget::Messages(_));
+        response._charge = Some(cx.replies.api_replies.charge(1));
+        match awaited {
+            SyncTarget::Stream | SyncTarget::Messages => {
+                let removes = awaited == SyncTarget::Messages;
                 if removes {
-                    response.jobs = JOBS_OF_REMOVAL;
-                    response.removes = true;
+                    (response.jobs, response.removes) = (JOBS_OF_REMOVAL, true);
                 }
-                let needs_sync = |config: &crate::config::StreamConfig| {
-                    let is_waited_for = !removes || self.settings.commit == Commit::Durable;
-                    config.storage == StorageType::File && is_waited_for
-                };
-                let found = self.streams.get(&id);
-                let waits = |entry: &crate::shard::StreamEntry| {
-                    entry.subject_changes.is_some() || needs_sync(entry.stream.config())
-                };
-                if !found.is_some_and(waits) {
-                    return self.send_held(response, None, out);
+                let needs_sync = self.stream.config().storage == StorageType::File
+                    && (!removes || cx.settings.commit == Commit::Durable);
+                if needs_sync || self.subscriptions.is_changing() {
+                    self.mark_dirty(cx);
+                    return self.responses.push(response);
                 }
-                self.mark_dirty(id);
-                self.streams.get_mut(&id).map(|entry| &mut entry.responses)
             }
             SyncTarget::Consumer(id) | SyncTarget::Creation(id) => {
-                let found = self.streams.consumer_mut(id);
-                let found = found.filter(|entry| !entry.consumer.store().is_written());
-                found.map(|entry| {
+                if let Some(entry) = self.consumers.get_mut(id)
+                    && !entry.consumer.store().is_written()
+                {
                     if matches!(awaited, SyncTarget::Creation(_)) {
-                        entry.unannounced = true;
-                        response.announces = Some(id);
+                        (entry.unannounced, response.announces) = (true, Some(id));
                     }
                     entry.consumer.hurry();
-                    self.commits.hurry(id);
-                    &mut entry.responses
-                })
+                    cx.commits.hurry(id);
+                    return entry.responses.push(response);
+                }
             }
-            SyncTarget::Removal(id) => self.replies.removals.get_mut(&id),
-        };
-        match responses {
-            Some(responses) => responses.push(response),
-            None => self.send_held(response, None, out),
+            SyncTarget::Removal(_) => return cx.replies.hold(Some(awaited), response, cx.out),
         }
-    }
-
-    fn send_held(&mut self, response: PendingReply, failed: Option<&str>, out: &mut dyn Host) {
-        let announced = response.announces;
-        if let Some(mark) = response.mark {
-            // If the sync failed, the log keeps the entries that the files lack.
-            self.for_cluster.marks.push_back((mark, failed.is_none()));
-            return;
-        }
-        response.send(failed, out);
-        if let Some(id) = announced
-            && let Some(entry) = self.streams.consumer_mut(id)
-        {
-            entry.unannounced = false;
-            if !std::mem::replace(&mut entry.queued, true) {
-                self.ready.push(Runnable::Consumer(id));
-            }
-        }
+        self.release([response].into(), None, cx);
     }
 
     /// Sends replies that were held.
@@ -321,16 +317,30 @@ impl Shard {
         &mut self,
         responses: ThinVec<PendingReply>,
         failed: Option<&str>,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) {
         for response in responses {
-            self.send_held(response, failed, out);
+            if let Some(mark) = response.mark {
+                // If the sync failed, the log keeps the entries that the files lack.
+                cx.for_cluster.push(ShardEvent::Reached(mark, failed.is_none()));
+                continue;
+            }
+            let announced = response.announces.and_then(|id| self.consumers.get_mut(id));
+            response.send(failed, cx.out);
+            if let Some(entry) = announced {
+                entry.unannounced = false;
+                if !std::mem::replace(&mut entry.queued, true) {
+                    cx.ready.push(Runnable::Consumer(entry.id));
+                }
+            }
         }
     }
+}
 
+impl ShardContext<'_> {
     /// Hides a stream's directory at once, and removes it in a job; returns what a reply must wait for.
     pub(crate) fn discard_dir(&mut self, account: &str, dir: &Path) -> io::Result<SyncTarget> {
-        let removal = hide_dir(&self.disk, dir, dir.file_name().unwrap_or_default())?;
+        let removal = hide_dir(self.files.disk(), dir, dir.file_name().unwrap_or_default())?;
         Ok(self.start_removal(account, Arc::new(removal)))
     }
 
@@ -351,9 +361,9 @@ impl Shard {
     }
 
     /// Queues the sync of a directory from which entries were removed.
-    pub(super) fn sync_vacated(&mut self, dir: PathBuf, vacated: Vacated) {
+    pub(crate) fn sync_vacated(&mut self, dir: PathBuf, vacated: Vacated) {
         let mut sync = DiskJob::default();
-        sync.sync_dir(self.disk.clone(), dir);
+        sync.sync_dir(self.files.disk().clone(), dir);
         self.spawn_removal(JobClass::Sync, vacated, Arc::new(sync), None);
     }
 
@@ -366,23 +376,36 @@ impl Shard {
         unlinking: Option<Arc<DiskJob>>,
     ) {
         let run = move || disk.run().err().map(|failure| failure.error());
-        self.spawn(class, &account.clone(), run, move |shard, failed, _, out| {
+        self.jobs.spawn(class, &account.clone(), run, move |shard, failed, now, out| {
+            let mut cx = shard.context(now, out);
             // The account's whole directory may have been removed.
             let failed = failed.filter(|error| error.kind() != io::ErrorKind::NotFound);
             let failed = failed.map(|error| error.to_string());
             if let Some(error) = &failed {
                 let text = format!("Could not remove a stream or consumer of '{account}': {error}");
-                out.log(Level::Warn, &text);
+                cx.out.log(Level::Warn, &text);
             } else if let Some(unlinking) = unlinking {
-                shard.spawn_removal(JobClass::Unlink, (account.clone(), id), unlinking, None);
+                cx.spawn_removal(JobClass::Unlink, (account.clone(), id), unlinking, None);
             }
             // Until its last removal the account's directory is not empty, and may take long to list.
-            if !shard.jobs.has_unlinks(&account) {
-                shard.remove_empty_account(&account, out);
+            if !cx.jobs.has_unlinks(&account) {
+                cx.catalog.remove_unused_directories(&account, || {
+                    cx.files.remove_empty_dirs(&account, cx.out)
+                });
             }
-            let responses = shard.replies.removals.remove(&id).unwrap_or_default();
-            shard.release(responses, failed.as_deref(), out);
+            for response in cx.replies.removals.remove(&id).unwrap_or_default() {
+                response.send(failed.as_deref(), cx.out);
+            }
         });
+    }
+
+    /// Has a job remove a temporary directory, if it exists.
+    pub(crate) fn remove_temporary(&mut self, account: &str, dir: PathBuf) {
+        if self.files.disk().exists(&dir) {
+            let mut removal = DiskJob::default();
+            removal.remove_dir(self.files.disk().clone(), dir);
+            self.start_removal(account, Arc::new(removal));
+        }
     }
 }
 

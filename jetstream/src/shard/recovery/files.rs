@@ -26,14 +26,15 @@ const META: &str = "meta.inf";
 const META_SUM: &str = "meta.sum";
 const META_KEY: &str = "meta.key";
 
-/// The context for opening stores.
-pub(crate) struct Files<'a> {
-    pub disk: &'a SharedDisk,
-    pub settings: &'a Settings,
-    pub secrets: &'a Secrets,
-    pub parallel_for: &'a ParallelFor,
+/// A shard's store directory, and all that opening the files in it needs. Any thread may use a clone.
+#[derive(Clone)]
+pub struct Files {
+    disk: SharedDisk,
+    settings: Arc<Settings>,
+    secrets: Secrets,
+    parallel_for: ParallelFor,
     /// Clients are being served, so reading a store must leave them processors.
-    pub is_serving: bool,
+    is_serving: bool,
 }
 
 /// The contents of a stream's directory.
@@ -134,9 +135,41 @@ impl Opened {
     }
 }
 
-impl Files<'_> {
+impl Files {
+    pub(crate) fn new(settings: Settings, disk: SharedDisk, secrets: Secrets) -> Files {
+        let parallel_for = crate::util::parallel::in_turn();
+        Files { disk, settings: Arc::new(settings), secrets, parallel_for, is_serving: false }
+    }
+
+    /// A clone for a job that runs while clients are served.
+    pub(crate) fn while_serving(&self) -> Files {
+        Files { is_serving: true, ..self.clone() }
+    }
+
+    pub(crate) fn set_parallel_for(&mut self, parallel_for: ParallelFor) {
+        self.parallel_for = parallel_for;
+    }
+
+    /// How work is spread over threads at the start.
+    pub fn parallel_for(&self) -> &ParallelFor {
+        &self.parallel_for
+    }
+
+    /// Creates cryptographically secure random sources.
+    pub fn secrets(&self) -> &Secrets {
+        &self.secrets
+    }
+
+    pub(crate) fn disk(&self) -> &SharedDisk {
+        &self.disk
+    }
+
+    pub(crate) fn settings(&self) -> &Arc<Settings> {
+        &self.settings
+    }
+
     /// Opens the store of a stream.
-    pub fn open_store(
+    pub(crate) fn open_store(
         &self,
         account: &str,
         config: &StreamConfig,
@@ -147,7 +180,7 @@ impl Files<'_> {
     }
 
     /// Opens the store of a stream whose files say `stored`, and gives it the configuration `wanted`.
-    pub fn reopen(
+    pub(crate) fn reopen(
         &self,
         account: &str,
         stored: &StreamMeta,
@@ -172,7 +205,7 @@ impl Files<'_> {
 
     /// Opens the store of a new stream. Unless `are_parents_durable`, its first sync covers the account's directories too:
     /// another stream may have created them, and a replica does not sync for minutes.
-    pub fn create_store(
+    pub(crate) fn create_store(
         &self,
         account: &str,
         config: &StreamConfig,
@@ -191,7 +224,7 @@ impl Files<'_> {
     }
 
     /// Opens the store of a stream in that directory.
-    pub fn open_files(
+    pub(crate) fn open_files(
         &self,
         account: &str,
         config: &StreamConfig,
@@ -207,18 +240,18 @@ impl Files<'_> {
         let mut options = FileStoreOptions::new(self.disk.clone(), dir, created, (self.secrets)());
         options.encryption = self.settings.encryption(account);
         options.spread =
-            if self.is_serving { on_half(self.parallel_for) } else { self.parallel_for.clone() };
+            if self.is_serving { on_half(&self.parallel_for) } else { self.parallel_for.clone() };
         options
     }
 
     /// Where the consumers of a stream keep their files.
-    pub fn consumer_directory(&self, account: &str, stream: &str) -> Arc<ConsumerDirectory> {
+    pub(crate) fn consumer_directory(&self, account: &str, stream: &str) -> Arc<ConsumerDirectory> {
         let dir = paths::stream(&self.settings.store_dir, account, stream);
         self.consumer_directory_in(&dir, account, stream)
     }
 
     /// The same for a stream in that directory.
-    pub fn consumer_directory_in(
+    pub(crate) fn consumer_directory_in(
         &self,
         dir: &Path,
         account: &str,
@@ -240,20 +273,20 @@ impl Files<'_> {
 
     /// Reads these stream directories of an account, and opens the streams that can run as they are, each with its
     /// consumers. The caller opens any other stream itself, and gets the error then.
-    pub fn open_together(
+    pub(crate) fn open_together(
         &self,
         account: &str,
         dirs: &[PathBuf],
         now: Timestamp,
     ) -> (Vec<Result<FoundStream, String>>, Opened) {
-        let mut found = all_of(self.parallel_for, dirs, |dir| self.find_stream(account, dir));
-        let listed = all_of(self.parallel_for, dirs, |dir| self.consumer_dirs(dir));
+        let mut found = all_of(&self.parallel_for, dirs, |dir| self.find_stream(account, dir));
+        let listed = all_of(&self.parallel_for, dirs, |dir| self.consumer_dirs(dir));
         let places: Vec<(usize, PathBuf)> = listed
             .into_iter()
             .enumerate()
             .flat_map(|(at, l)| l.into_iter().map(move |d| (at, d)))
             .collect();
-        let consumers = all_of(self.parallel_for, &places, |(at, dir)| match &found[*at] {
+        let consumers = all_of(&self.parallel_for, &places, |(at, dir)| match &found[*at] {
             Ok(stream) => Some(self.find_consumer(account, &stream.meta.config.name, dir)),
             Err(_) => None,
         });
@@ -267,7 +300,7 @@ impl Files<'_> {
             .zip(dirs)
             .filter_map(|(found, dir)| found.as_ref().ok().filter(|found| found.can_run(dir)))
             .collect();
-        let stores = all_of(self.parallel_for, &runnable, |stream| {
+        let stores = all_of(&self.parallel_for, &runnable, |stream| {
             let config = repaired(stream.meta.config.clone());
             let mut store = self.open_store(account, &config, stream.meta.created, now);
             let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
@@ -291,7 +324,7 @@ impl Files<'_> {
             };
             opened.insert(stream.config.name.clone(), stream);
         }
-        let stores = all_of(self.parallel_for, &consumers, |(directory, storage, meta)| {
+        let stores = all_of(&self.parallel_for, &consumers, |(directory, storage, meta)| {
             let ConsumerMeta { created, name, config } = meta;
             open_consumer(directory, *storage, name, *created, config.clone()).ok()
         });
@@ -304,7 +337,7 @@ impl Files<'_> {
     }
 
     /// Reads a stream's directory, except its consumers.
-    pub fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, String> {
+    pub(crate) fn find_stream(&self, account: &str, dir: &Path) -> Result<FoundStream, String> {
         let name = dir.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
         let content = self.read_meta(account, dir, &name, true)?;
         let meta: StreamMeta = serde_json::from_slice(&content).map_err(|error| {
@@ -318,13 +351,13 @@ impl Files<'_> {
     }
 
     /// The directories of a stream's consumers.
-    pub fn consumer_dirs(&self, stream: &Path) -> Vec<PathBuf> {
+    pub(crate) fn consumer_dirs(&self, stream: &Path) -> Vec<PathBuf> {
         let dir = paths::consumers(stream);
         let entries = self.disk.list(&dir).unwrap_or_default();
         entries.into_iter().filter(|entry| entry.is_dir).map(|entry| dir.join(entry.name)).collect()
     }
 
-    pub fn find_consumer(
+    pub(crate) fn find_consumer(
         &self,
         account: &str,
         stream: &str,
@@ -345,7 +378,7 @@ impl Files<'_> {
     }
 
     /// The consumers of the stream in `dir`, or the errors of reading them.
-    pub fn find_consumers(
+    pub(crate) fn find_consumers(
         &self,
         account: &str,
         stream: &str,
@@ -390,7 +423,7 @@ impl Files<'_> {
 
     /// The verified content of an asset's `meta.inf`; its key is derived from `name`. A consumer's checksum file must
     /// exist, but is not compared.
-    pub fn read_meta(
+    pub(crate) fn read_meta(
         &self,
         account: &str,
         path: &Path,

@@ -10,11 +10,14 @@ use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
 use super::scheduler::store_queue::Phase;
 use super::{Host, Level, Shard, StreamEntry};
 use crate::disk::remove_dir_if_exists;
-use crate::shard::StreamId;
+use crate::shard::assets::create::NewStream;
+use crate::shard::assets::staging::FileStaging;
+use crate::shard::{ShardContext, StreamId};
 use crate::store::error::StoreError;
+use crate::stream::context::StagingArea;
 use crate::text;
 use crate::util::time::Timestamp;
-use files::{FoundStream, Opened, repaired};
+use files::{FoundStream, Opened, open_consumer, repaired};
 use open::{OpenedAccount, OpeningClaim};
 use std::path::{Path, PathBuf};
 
@@ -43,6 +46,34 @@ struct Starting {
     messages: u64,
 }
 
+impl Starting {
+    /// Recovers a bounded number of consumers, and then starts the stream. Returns whether it runs.
+    fn step(
+        &mut self,
+        entry: &mut StreamEntry,
+        opened: &mut Opened,
+        cx: &mut ShardContext<'_>,
+    ) -> bool {
+        if !entry.change_subjects(cx) {
+            return false;
+        }
+        for consumer in self.consumers.by_ref().take(MAX_CONSUMERS_PER_TURN) {
+            if let Err(text) = entry.recover_consumer(consumer, opened, cx) {
+                cx.out.log(Level::Warn, &text);
+            }
+        }
+        if self.consumers.len() > 0 {
+            return false;
+        }
+        entry.begin_stream(cx);
+        entry.finish_batches(&self.path, cx);
+        entry.pump_stream(cx);
+        let (messages, label) = (text::comma(self.messages.cast_signed()), entry.label());
+        cx.out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
+        true
+    }
+}
+
 impl Shard {
     /// Brings back this shard's streams of an account, each with its consumers, and waits for the disk. Streams that
     /// were opened before are left to [`Shard::recover_account_step`].
@@ -57,7 +88,7 @@ impl Shard {
             Some(OpenedAccount { dirs, found, opened, claim }) => {
                 (dirs, Some((found, opened, claim)))
             }
-            None => (self.files().stream_dirs(account, self.shard), None),
+            None => (self.files.stream_dirs(account, self.shard), None),
         };
         for warning in &dirs.warnings {
             out.log(Level::Warn, warning);
@@ -68,14 +99,12 @@ impl Shard {
             Recovery { streams, opened, starting: None, done, total, _claim }
         };
         if let Some((found, opened, claim)) = before {
-            if let Some(state) = self.accounts.get_mut(account) {
-                state.recovery =
-                    Some(Box::new(recovery(&dirs.paths, found, opened, 0, Some(claim))));
-            }
+            let recovery = recovery(&dirs.paths, found, opened, 0, Some(claim));
+            self.accounts.replace_recovery(account, Some(Box::new(recovery)));
             return;
         }
         for (number, paths) in dirs.paths.chunks(OPENED_TOGETHER).enumerate() {
-            let (found, opened) = self.files().open_together(account, paths, now);
+            let (found, opened) = self.files.open_together(account, paths, now);
             let mut recovery = recovery(paths, found, opened, number * OPENED_TOGETHER, None);
             while self.recover_step(account, &mut recovery, now, out) {}
         }
@@ -89,21 +118,17 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> bool {
-        let recovery = self.accounts.get_mut(account).and_then(|state| state.recovery.take());
+        let recovery = self.accounts.replace_recovery(account, None);
         let Some(mut recovery) = recovery else { return false };
         let has_more = self.recover_step(account, &mut recovery, now, out);
-        if let Some(state) = self.accounts.get_mut(account) {
-            state.recovery = Some(recovery);
-        }
+        self.accounts.replace_recovery(account, Some(recovery));
         has_more
     }
 
     /// Serves an account's requests, now that its streams run on all shards. Before, a new stream could take the name
     /// or the subjects of a stored one.
     pub fn end_recovery(&mut self, account: &str) {
-        if let Some(state) = self.accounts.get_mut(account) {
-            state.recovery = None;
-        }
+        self.accounts.replace_recovery(account, None);
     }
 
     /// Starts one stream, or a bounded number of its consumers. False if nothing was left.
@@ -124,28 +149,13 @@ impl Shard {
                 Err(text) => out.log(Level::Warn, &text),
             }
         }
-        if let Some(starting) = &mut recovery.starting {
-            if !self.change_subjects(starting.id, out) {
-                return true;
-            }
-            for consumer in starting.consumers.by_ref().take(MAX_CONSUMERS_PER_TURN) {
-                let opened = &mut recovery.opened;
-                if let Err(text) = self.recover_consumer(starting.id, consumer, opened, now, out) {
-                    out.log(Level::Warn, &text);
-                }
-            }
-            if starting.consumers.len() > 0 {
-                return true;
-            }
+        if let Some(starting) = &mut recovery.starting
+            && let (Some(entry), mut cx) = self.split(Some(starting.id), now, out)
+            && !starting.step(entry, &mut recovery.opened, &mut cx)
+        {
+            return true;
         }
-        if let Some(Starting { id, path, messages, .. }) = recovery.starting.take() {
-            self.begin_stream(id, now, out);
-            self.finish_batches(id, &path, now, out);
-            self.pump_stream(id, now, out);
-            let label = self.streams.get(&id).map(StreamEntry::label).unwrap_or_default();
-            let messages = text::comma(messages.cast_signed());
-            out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
-        }
+        recovery.starting = None;
         recovery.done += 1;
         let (Recovery { done, total, .. }, shard) = (&*recovery, self.shard);
         if done % PROGRESS == 0 && done < total {
@@ -186,7 +196,10 @@ impl Shard {
         if let Some(reason) = reason {
             let consumers = consumers.into_iter().map(|c| (c.name, c.offline)).collect();
             let (config, dir) = (meta.config, path);
-            self.keep_offline(account, OfflineStream { config, reason, dir, consumers }, out);
+            let text = format!("  Stream '{account} > {}' is offline: {reason}", config.name);
+            out.log(Level::Warn, &text);
+            let stream = OfflineStream { config, reason, dir, consumers };
+            self.offline.insert(account, stream, &self.catalog);
             return Ok(None);
         }
         let config = repaired(meta.config);
@@ -194,72 +207,53 @@ impl Shard {
         out.log(Level::Info, &format!("  Starting restore for stream {label}"));
         let store = opened
             .take_stream(account, &config)
-            .unwrap_or_else(|| self.files().open_store(account, &config, meta.created, now))
+            .unwrap_or_else(|| self.files.open_store(account, &config, meta.created, now))
             .map_err(|error| format!("  Error recreating stream {label}: {error}"))?;
         let (messages, ids) = (store.fast_state().messages, opened.take_ids(account, &config.name));
+        let new =
+            NewStream { account, config, created: meta.created.to_timestamp(), is_replica: false };
         let id =
-            self.add_stream(account, config, meta.created.to_timestamp(), (store, ids), now, out);
-        self.suspend(id, Phase::Starting);
+            self.add_stream(new, (store, ids), now, out, |it, cx| it.suspend(Phase::Starting, cx));
         if !consumers.is_empty() {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));
         }
         Ok(Some(Starting { id, path, consumers: consumers.into_iter(), messages }))
     }
+}
 
+impl StreamEntry {
     /// Completes the atomic batch that a stream was committing when the server stopped, and drops other ones.
-    pub(super) fn finish_batches(
-        &mut self,
-        id: StreamId,
-        dir: &Path,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
+    pub(super) fn finish_batches(&mut self, dir: &Path, cx: &mut ShardContext<'_>) {
         let batches = paths::batches(dir);
         // A stage that could not be read to its end is kept: the next start may succeed.
-        if self.finish_batch(id, &batches, now, out)
-            && let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &batches)
+        if self.finish_batch(&batches, cx)
+            && let Err(error) = remove_dir_if_exists(cx.files.disk().as_ref(), &batches)
         {
-            out.log(Level::Warn, &format!("Could not remove {}: {error}", batches.display()));
+            cx.out.log(Level::Warn, &format!("Could not remove {}: {error}", batches.display()));
         }
     }
 
     /// Starts a stream once its consumers are recovered.
-    pub(super) fn begin_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        self.release_opened(id, now, out);
-        self.resume(id);
-        if let Some(entry) = self.streams.get_mut(&id) {
-            entry.stream.start(now);
-        }
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
+    pub fn begin_stream(&mut self, cx: &mut ShardContext<'_>) {
+        self.release_opened(cx);
+        self.resume(cx);
+        self.stream.start(cx.now);
+        self.mark_dirty(cx);
+        self.pump_stream(cx);
     }
 
     /// Stores the rest of a batch that was partly stored when the server stopped. Returns whether the staged data can
     /// be removed.
-    fn finish_batch(
-        &mut self,
-        id: StreamId,
-        batches: &Path,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> bool {
-        let Some(entry) = self.streams.get_mut(&id) else { return true };
-        let Some((hash, stored)) = entry.stream.unfinished_batch() else { return true };
-        let label = format!("'{} > {}'", entry.account, entry.name);
-        let encryption = self.settings.encryption(&entry.account);
-        let finished = super::assets::update::open_stage(
-            &self.disk,
-            batches,
-            encryption,
-            (self.secrets)(),
-            &hash,
-            now,
-        )
-        .and_then(|mut stage| entry.stream.recover_batch(&mut *stage, stored, now));
+    fn finish_batch(&mut self, batches: &Path, cx: &mut ShardContext<'_>) -> bool {
+        let Some((hash, stored)) = self.stream.unfinished_batch() else { return true };
+        let label = self.label();
+        let finished = FileStaging::new(cx.files, &self.account, batches.to_owned(), cx.now)
+            .open(&hash)
+            .and_then(|mut stage| self.stream.recover_batch(&mut *stage, stored, cx.now));
         if let Err(error) = finished {
             let text = format!("  Error recovering a batch of stream {label}: {error}");
-            out.log(Level::Warn, &text);
+            cx.out.log(Level::Warn, &text);
             return false;
         }
         true
@@ -267,29 +261,25 @@ impl Shard {
 
     pub(super) fn recover_consumer(
         &mut self,
-        stream: StreamId,
         found: StoredConsumer,
         opened: &mut Opened,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) -> Result<(), String> {
         let StoredConsumer { name, meta, .. } = found;
         // The reference writes no time for some that have no name of their own.
-        let created = if meta.created.is_zero() { now.to_date_time() } else { meta.created };
-        let own = self.streams.get(&stream).and_then(|entry| {
-            opened.take_consumer(&entry.account, &entry.name, &name, &meta.config)
-        });
-        let own = own.map_or_else(|| self.open_stored(stream, &name, created, meta.config), Ok);
-        let restored =
-            own.and_then(|own| self.restore_consumer(stream, &name, own, created, now, out));
+        let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
+        let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
+        let storage = self.stream.config().storage;
+        let open =
+            || open_consumer(&self.consumer_directory(cx), storage, &name, created, meta.config);
+        let own = own.map_or_else(open, Ok);
+        let restored = own.and_then(|own| self.restore_consumer(&name, own, created, cx));
         let Err(error) = restored else { return Ok(()) };
         let text = format!("    Error restoring consumer '{name}' state: {error}");
         // Its delivery state is unknown, so remove it: its client must create it again.
-        if matches!(error, StoreError::CorruptState)
-            && let Some(stream) = self.streams.get(&stream)
-        {
-            let path = paths::stream(&self.settings.store_dir, &stream.account, &stream.name);
-            remove_dir_if_exists(self.disk.as_ref(), &paths::consumers(&path).join(&name))
+        if matches!(error, StoreError::CorruptState) {
+            let path = cx.files.stream_dir(&self.account, &self.name);
+            remove_dir_if_exists(cx.files.disk().as_ref(), &paths::consumers(&path).join(&name))
                 .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
         }
         Err(text)

@@ -1,53 +1,32 @@
 //! Opening the stored streams of an account that comes while the server runs, without holding the shard.
 //!
-//! A store without an index is read from end to end, which takes seconds. So the driver asks each shard for an
-//! [`AccountOpener`], runs it on a thread that holds no lock, and gives the result to
-//! [`Shard::apply_opened_account`]. Then it calls [`Shard::recover_account_step`] until the streams run, and
-//! [`Shard::end_recovery`] once they do on all shards. It must change no account in between.
+//! A store without an index is read from end to end, which takes seconds. So the driver asks each
+//! shard for an [`AccountOpener`], runs it on a thread that holds no lock, and gives the result to
+//! [`Shard::apply_opened_account`](crate::shard::Shard::apply_opened_account). Then it calls
+//! [`Shard::recover_account_step`](crate::shard::Shard::recover_account_step) until the streams
+//! run, and [`Shard::end_recovery`](crate::shard::Shard::end_recovery) once they do on all shards.
+//! It must change no account in between.
 //!
-//! In a cluster, streams are opened one by one as they are assigned: see [`Shard::open_ahead`].
+//! In a cluster, streams are opened one by one as they are assigned: see
+//! [`Shard::open_ahead`](crate::shard::Shard::open_ahead).
 
 use super::files::{Files, FoundStream, Opened};
 use super::paths;
-use crate::config::{StorageType, StreamConfig, StreamMeta};
-use crate::disk::{SharedDisk, remove_dir_if_exists};
+use crate::config::StreamMeta;
+use crate::disk::remove_dir_if_exists;
 use crate::shard::catalog::Catalog;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::{
-    AccountSpec, Level, ParallelFor, Secrets, Settings, Shard, ShardId, StreamKey, TaskEvent,
-};
-use crate::util::time::{DateTime, Timestamp};
+use crate::shard::scheduler::job_queue::JobQueue;
+use crate::shard::{Level, ShardEvent, ShardId, StreamKey};
+use crate::util::time::Timestamp;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Everything that opening one shard's streams of an account needs.
 pub struct AccountOpener {
     claim: OpeningClaim,
-    files: OwnedFiles,
-}
-
-/// What another thread needs to open files while the server runs.
-pub(crate) struct OwnedFiles {
-    disk: SharedDisk,
-    settings: Settings,
-    secrets: Secrets,
-    parallel_for: ParallelFor,
-}
-
-impl OwnedFiles {
-    pub fn of(engine: &Shard) -> OwnedFiles {
-        OwnedFiles {
-            disk: engine.disk.clone(),
-            settings: engine.settings.clone(),
-            secrets: engine.secrets.clone(),
-            parallel_for: engine.parallel_for.clone(),
-        }
-    }
-
-    pub fn as_files(&self) -> Files<'_> {
-        let OwnedFiles { disk, settings, secrets, parallel_for } = self;
-        Files { disk, settings, secrets, parallel_for, is_serving: true }
-    }
+    files: Files,
 }
 
 /// One shard's streams of an account, open but not yet running.
@@ -86,12 +65,12 @@ pub(crate) struct StreamDirs {
     pub warnings: Vec<String>,
 }
 
-impl Files<'_> {
+impl Files {
     /// Lists a shard's streams of an account, and removes those whose deletion was cut short.
-    pub fn stream_dirs(&self, account: &str, shard: ShardId) -> StreamDirs {
-        let dir = paths::streams(&self.settings.store_dir, account);
+    pub(crate) fn stream_dirs(&self, account: &str, shard: ShardId) -> StreamDirs {
+        let dir = paths::streams(&self.settings().store_dir, account);
         let mut dirs = StreamDirs::default();
-        for entry in self.disk.list(&dir).unwrap_or_default() {
+        for entry in self.disk().list(&dir).unwrap_or_default() {
             let deleted = entry.name.strip_prefix('.');
             if !entry.is_dir || !shard.holds(account, deleted.unwrap_or(&entry.name)) {
                 continue;
@@ -99,7 +78,7 @@ impl Files<'_> {
             let path = dir.join(&entry.name);
             if deleted.is_none() {
                 dirs.paths.push(path);
-            } else if let Err(error) = remove_dir_if_exists(self.disk.as_ref(), &path) {
+            } else if let Err(error) = remove_dir_if_exists(self.disk().as_ref(), &path) {
                 dirs.warnings.push(format!("Could not remove {}: {error}", path.display()));
             }
         }
@@ -110,141 +89,111 @@ impl Files<'_> {
 impl AccountOpener {
     /// Opens the streams and their consumers. It waits for the disk.
     pub fn open(self, now: Timestamp) -> OpenedAccount {
-        let (claim, files) = (self.claim, self.files.as_files());
+        let (claim, files) = (self.claim, self.files);
         claim.catalog.await_directory_removal();
         let dirs = files.stream_dirs(&claim.account, claim.shard);
         let (found, opened) = files.open_together(&claim.account, &dirs.paths, now);
         OpenedAccount { dirs, found, opened, claim }
     }
+
+    /// `None` if the account is being opened for that shard already.
+    pub(crate) fn new(
+        catalog: &Arc<Catalog>,
+        files: &Files,
+        account: &str,
+        shard: ShardId,
+    ) -> Option<AccountOpener> {
+        catalog.begin_opening(account, shard.index).then(|| AccountOpener {
+            claim: OpeningClaim { catalog: catalog.clone(), account: account.to_owned(), shard },
+            files: files.while_serving(),
+        })
+    }
 }
 
-impl Shard {
-    /// Has a task open or create the files of an assigned stream, for [`Shard::host_stream`]. Returns whether the
-    /// caller must wait for it ([`Shard::is_opening`]), and then call again.
-    pub fn open_ahead(
-        &mut self,
-        account: &str,
-        config: &StreamConfig,
-        created: DateTime,
-        is_replica: bool,
-        now: Timestamp,
-    ) -> bool {
-        let key = StreamKey::new(account, &config.name);
-        let dir = self.stream_dir(account, &config.name);
-        // A reset of the meta state forgets the change for which the files were created.
-        let is_stale = |meta: &StreamMeta| meta.created != created || meta.config != *config;
-        if self.created_ahead.get(&key).is_some_and(is_stale) {
-            self.close_opened(account, &config.name);
-        }
-        if let Some(opened) = self.opening.get(&key) {
-            return opened.is_none();
-        }
-        if config.storage == StorageType::Memory || self.hosted(account, &config.name).is_some() {
-            return false;
-        }
-        let (owner, wanted) = (account.to_owned(), config.clone());
-        if !self.disk.exists(&dir) {
-            self.catalog.assignments().assign(account, config);
-            let create =
-                self.store_creator(account, config, created.to_timestamp(), is_replica, now);
-            self.created_ahead.insert(key.clone(), StreamMeta { created, config: config.clone() });
-            self.start_opening(JobClass::Short, key, move || {
-                Opened::stream(&owner, wanted, create(), now)
-            });
-            return true;
-        }
-        let files = OwnedFiles::of(self);
-        self.start_opening(JobClass::Long, key, move || {
-            let files = files.as_files();
-            let found = files.find_stream(&owner, &dir).ok().map(|found| found.meta);
-            // `host_stream` deals with files that are unreadable, or belong to another stream of this name.
-            let Some(meta) =
-                found.filter(|meta| meta.created.to_timestamp() == created.to_timestamp())
-            else {
-                return Opened::default();
-            };
-            let store = files.reopen(&owner, &meta, &wanted, is_replica, now);
-            Opened::stream(&owner, wanted, store, now)
-        });
-        true
-    }
+/// The assigned streams that do not run, and whose files a job opens or closes, or has opened.
+///
+/// Invariant: a store is handed out once, and not while a job has its files.
+#[derive(Default)]
+pub struct Openings {
+    /// `None` while the job runs.
+    stores: BTreeMap<StreamKey, Option<Opened>>,
+    /// The new streams. Their directories must not be read: the first sync puts the metadata in place.
+    created: BTreeMap<StreamKey, StreamMeta>,
+}
 
-    fn start_opening(
+impl Openings {
+    /// Starts a job that opens a stream's files, or creates those of a `new` one.
+    pub(crate) fn open(
         &mut self,
-        class: JobClass,
         key: StreamKey,
+        new: Option<StreamMeta>,
+        jobs: &mut JobQueue,
         open: impl FnOnce() -> Opened + Send + 'static,
     ) {
-        self.opening.insert(key.clone(), None);
-        self.spawn(class, &key.account.clone(), open, |shard, opened, _, _| {
-            shard.for_cluster.tasks.push_back(TaskEvent::Ready(key.clone()));
-            shard.opening.insert(key, Some(opened));
+        let class = if new.is_some() { JobClass::Short } else { JobClass::Long };
+        self.created.extend(new.map(|meta| (key.clone(), meta)));
+        self.stores.insert(key.clone(), None);
+        jobs.spawn(class, &key.account.clone(), open, |shard, opened, _, _| {
+            shard.for_cluster.push(ShardEvent::Ready(key.clone()));
+            shard.openings.stores.insert(key, Some(opened));
         });
     }
 
     /// Starts a job that closes a stream's files, and returns warnings for the log.
-    pub(crate) fn start_closing(
+    pub(crate) fn close(
         &mut self,
-        account: &str,
-        stream: &str,
+        key: StreamKey,
+        jobs: &mut JobQueue,
         close: impl FnOnce() -> Vec<String> + Send + 'static,
     ) {
-        let key = StreamKey::new(account, stream);
-        self.opening.insert(key.clone(), None);
-        self.spawn(JobClass::Long, account, close, move |shard, warnings, _, out| {
-            shard.opening.remove(&key);
+        self.stores.insert(key.clone(), None);
+        jobs.spawn(JobClass::Long, &key.account.clone(), close, move |shard, warnings, _, out| {
+            shard.openings.stores.remove(&key);
             warnings.iter().for_each(|warning| out.log(Level::Warn, warning));
         });
     }
 
-    /// Whether [`Shard::open_ahead`] is creating a stream that is not hosted yet.
+    pub(crate) fn contains(&self, key: &StreamKey) -> bool {
+        self.stores.contains_key(key)
+    }
+
+    pub(crate) fn created(&self, key: &StreamKey) -> Option<&StreamMeta> {
+        self.created.get(key)
+    }
+
+    /// Whether [`Shard::open_ahead`](crate::shard::Shard::open_ahead) is creating a stream that is
+    /// not hosted yet.
     pub fn is_created_ahead(&self, account: &str, stream: &str) -> bool {
-        self.created_ahead.contains_key(&StreamKey::new(account, stream))
+        self.created(&StreamKey::new(account, stream)).is_some()
     }
 
-    /// Whether a task has the files of a stream that does not run: it opens or closes them.
+    /// Whether a job has the files of a stream.
     pub fn is_opening(&self, account: &str, stream: &str) -> bool {
-        self.opening.get(&StreamKey::new(account, stream)).is_some_and(Option::is_none)
+        self.stores.get(&StreamKey::new(account, stream)).is_some_and(Option::is_none)
     }
 
-    /// Takes what [`Shard::open_ahead`] has opened.
-    pub(crate) fn take_opened(&mut self, account: &str, stream: &str) -> Option<Opened> {
-        let key = StreamKey::new(account, stream);
-        self.opening.get(&key)?.as_ref()?;
-        self.created_ahead.remove(&key);
-        self.opening.remove(&key)?
+    /// Takes what a job has opened.
+    pub(crate) fn take(&mut self, key: &StreamKey) -> Option<Opened> {
+        self.stores.get(key)?.as_ref()?;
+        self.created.remove(key);
+        self.stores.remove(key)?
     }
+}
 
-    /// Drops what tasks have prepared for a change of a stream's assignment, if the change has not used it.
-    pub fn close_opened(&mut self, account: &str, stream: &str) {
-        let is_new = self.is_created_ahead(account, stream);
-        if self.take_opened(account, stream).is_some() && is_new {
-            // If this fails, the directory is an orphan.
-            let _ = self.discard_dir(account, &self.stream_dir(account, stream));
-            self.catalog.assignments().unassign(account, stream);
-        }
-        if let Some(entry) = self.hosted(account, stream).and_then(|id| self.streams.get_mut(&id)) {
-            entry.saving.forget_result();
-        }
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// What opens this shard's streams of an account, if these facts would make it bring them back. In a cluster
-    /// the assignments decide that instead.
-    pub fn account_opener(&self, facts: &AccountSpec) -> Option<AccountOpener> {
-        let (name, limits) = (&facts.name, facts.limits.as_ref()?);
-        let recovers =
-            self.accounts.get(name).is_none_or(|known| !known.enabled && !self.has_streams(name));
-        let opens = recovers
-            && self.settings.clustered.is_none()
-            && self.catalog.check_promise(name, limits).is_ok()
-            && self.catalog.begin_opening(name, self.shard.index);
-        opens.then(|| AccountOpener {
-            claim: OpeningClaim {
-                catalog: self.catalog.clone(),
-                account: name.clone(),
-                shard: self.shard,
-            },
-            files: OwnedFiles::of(self),
-        })
+    #[test]
+    fn a_store_is_handed_out_once_and_only_after_its_job() {
+        let (mut openings, key) = (Openings::default(), StreamKey::new("A", "S"));
+        let meta =
+            StreamMeta { created: crate::util::time::DateTime::ZERO, config: Default::default() };
+        openings.open(key.clone(), Some(meta), &mut JobQueue::default(), Opened::default);
+        assert!(openings.take(&key).is_none());
+        assert!(openings.is_opening("A", "S") && openings.is_created_ahead("A", "S"));
+        openings.stores.insert(key.clone(), Some(Opened::default()));
+        assert!(!openings.is_opening("A", "S") && openings.take(&key).is_some());
+        assert!(!openings.contains(&key) && !openings.is_created_ahead("A", "S"));
     }
 }

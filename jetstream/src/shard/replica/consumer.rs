@@ -13,12 +13,11 @@ use crate::shard::recovery::files::open_consumer;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::store_jobs::{Cost, Moment};
 use crate::shard::{
-    ConsumerEntry, ConsumerId, GroupId, Handover, Host, JobId, Level, Outgoing, Shard, StreamEntry,
-    StreamId, StreamKey,
+    ConsumerEntry, ConsumerId, GroupId, Handover, Host, JobId, Level, Outgoing, ShardContext,
+    ShardEvent, StreamEntry,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
-use crate::stream::Stream;
 use crate::types::StreamSequence;
 use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
@@ -34,20 +33,6 @@ const LEADERSHIP_CHANGE: &[u8] = b"NATS/1.0 409 Leadership Change\r\n\r\n";
 /// The entries from which a task encodes or decodes a state, and about the bytes of each.
 pub(crate) const LARGE_STATE: usize = 4_096;
 const ENTRY_BYTES: usize = 4;
-
-/// The result of a task that the cluster has asked for.
-pub enum TaskEvent {
-    /// See [`Shard::spawn_encode`].
-    Encoded(GroupId, Vec<u8>),
-    /// See [`Shard::spawn_state_decoding`].
-    Decoded(JobId, DecodedState),
-    /// The consumer with this id could not find its start: see [`Shard::lead_consumer`].
-    NotLed(ConsumerId, StoreError),
-    /// Whether the task of [`Shard::save_consumer`] or [`Shard::write_for_stream`] has succeeded.
-    Saved(GroupId, bool),
-    /// A task has ended that a change of the assignments of this account's stream waits for.
-    Ready(StreamKey),
-}
 
 /// A consumer's snapshot, decoded.
 pub struct DecodedState {
@@ -148,7 +133,7 @@ impl ConsumerEntry {
     }
 
     /// The reply subjects of the pull requests that wait, or whose messages wait for a commit.
-    fn open_requests(&self) -> Vec<Bytes> {
+    pub fn open_requests(&self) -> Vec<Bytes> {
         let mut replies = self.consumer.waiting_requests();
         if let Some(unsent) = self.unsent.as_ref().filter(|_| !self.consumer.config().is_push()) {
             replies.extend(unsent.effects.iter().filter_map(|(_, effect)| match effect {
@@ -163,12 +148,34 @@ impl ConsumerEntry {
         replies.dedup();
         replies
     }
+
+    /// The operations that a leader proposes. The cluster must propose all, or end the leadership.
+    pub fn take_proposals(&mut self) -> Vec<ConsumerOp> {
+        self.unsent.as_mut().map(|it| std::mem::take(&mut it.proposals)).unwrap_or_default()
+    }
+
+    /// Whether a pull request has arrived since the last call.
+    pub fn take_new_requests(&mut self) -> bool {
+        self.unsent.as_mut().is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
+    }
+
+    /// Whether the consumer's start has been committed.
+    pub fn has_start(&self) -> bool {
+        self.consumer.committed_state().is_some()
+    }
+
+    /// The committed state, for a snapshot.
+    pub fn encode_state(&mut self, now: Timestamp) -> Option<Bytes> {
+        let ready = self.consumer.replace_encoded(None).and_then(|encoded| encoded.get().cloned());
+        // An empty state would be mistaken for one that starts at the first message.
+        ready.or_else(|| Some(codec::encode(self.consumer.committed_state()?, now).into()))
+    }
 }
 
-impl Shard {
+impl StreamEntry {
     /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests that it holds. A new
     /// consumer that must search for its start sleeps until a task has done so, and reports an error of that with
-    /// [`Shard::take_task_event`].
+    /// [`ShardEvent::NotLed`].
     ///
     /// # Errors
     /// When reading messages to find the consumer's start fails.
@@ -176,62 +183,54 @@ impl Shard {
         &mut self,
         id: ConsumerId,
         leads: bool,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) -> StoreResult<()> {
-        let Some(stream_entry) = self.streams.of_consumer_mut(id) else { return Ok(()) };
-        let Some(entry) = stream_entry.consumers.get_mut(&id) else { return Ok(()) };
+        let Some(entry) = self.consumers.get_mut(id) else { return Ok(()) };
         entry.handover = Handover::None;
         if entry.consumer.is_asleep() != leads {
             return Ok(());
         }
-        let stream = entry.stream;
         let is_new = leads && entry.consumer.committed_state().is_none();
-        if is_new && !Consumer::starts_quickly(entry.consumer.config(), stream_entry.stream.store())
-        {
+        if is_new && !Consumer::starts_quickly(entry.consumer.config(), self.stream.store()) {
             entry.handover = Handover::Elected;
-            stream_entry.unstarted.push_back(id);
-            self.lag(stream);
+            self.unstarted.push_back(id);
+            self.lag(cx);
             return Ok(());
         }
-        let start = self.successor_of(id, leads, now)?;
-        let consumer = start(self.replica(stream).ok_or(StoreError::Closed)?.store())?;
-        self.replace_consumer(id, consumer, now, out);
+        let start = self.successor_of(id, leads, cx)?;
+        let consumer = start(self.stream.store())?;
+        self.replace_consumer(id, consumer, cx);
         Ok(())
     }
 
     /// Starts a task for the next elected consumer of a stream that must search for its start. Returns whether it did.
-    pub(crate) fn spawn_start(&mut self, stream: StreamId, now: Timestamp) -> bool {
-        let is_elected = |engine: &Shard, id: ConsumerId| {
-            let entry = engine.streams.consumer(id);
+    pub(crate) fn spawn_start(&mut self, cx: &mut ShardContext<'_>) -> bool {
+        let is_elected = |entry: &StreamEntry, id: ConsumerId| {
+            let entry = entry.consumers.get(id);
             entry.is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
         };
-        while let Some(id) = self
-            .streams
-            .get_mut(&stream)
-            .and_then(|stream_entry| stream_entry.unstarted.pop_front())
-        {
+        while let Some(id) = self.unstarted.pop_front() {
             if !is_elected(self, id) {
                 continue;
             }
-            let start = self.successor_of(id, true, now);
+            let start = self.successor_of(id, true, cx);
             let search = move |store: &mut dyn Store| start?(store);
             return self.spawn_to_catch_up(
-                stream,
                 Cost::Grows,
                 Moment::AfterFirstRound,
                 search,
-                move |engine, made, now, out| {
+                cx,
+                move |entry, made, cx| {
                     let led = match made {
-                        _ if !is_elected(engine, id) => Ok(()),
+                        _ if !is_elected(entry, id) => Ok(()),
                         // Another leader has chosen the start meanwhile.
-                        _ if engine.knows_consumer(id) => engine.lead_consumer(id, true, now, out),
-                        made => {
-                            made.map(|consumer| engine.replace_consumer(id, consumer, now, out))
+                        _ if entry.consumers.get(id).is_some_and(ConsumerEntry::has_start) => {
+                            entry.lead_consumer(id, true, cx)
                         }
+                        made => made.map(|consumer| entry.replace_consumer(id, consumer, cx)),
                     };
                     if let Err(error) = led {
-                        engine.for_cluster.tasks.push_back(TaskEvent::NotLed(id, error));
+                        cx.for_cluster.push(ShardEvent::NotLed(id, error));
                     }
                 },
             );
@@ -244,18 +243,18 @@ impl Shard {
         &mut self,
         id: ConsumerId,
         leads: bool,
-        now: Timestamp,
+        cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
-        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
+        let entry = self.consumers.get_mut(id).ok_or(StoreError::Closed)?;
         let state = entry.consumer.committed_state().cloned();
         let encoded = entry.consumer.replace_encoded(None);
-        let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
+        let name = entry.consumer.name().to_owned();
         let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
         let mut store = ConsumerStore::in_memory(&name, config)?;
-        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
+        let mut found = self.new_consumer(&name, created, cx).ok_or(StoreError::Closed)?;
         (found.recovering, found.asleep) = (state.is_some(), !leads);
         if let Some(state) = state.clone().filter(|_| leads) {
-            store.force_update(state, now)?;
+            store.force_update(state, cx.now)?;
         }
         Ok(move |messages: &mut dyn Store| {
             let mut consumer = found.start(messages, store, &AlwaysInterested)?;
@@ -265,17 +264,14 @@ impl Shard {
         })
     }
 
-    /// Puts the result of [`Shard::successor_of`] in place.
+    /// Puts the result of [`StreamEntry::successor_of`] in place.
     fn replace_consumer(
         &mut self,
         id: ConsumerId,
         mut consumer: Consumer,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) {
-        let Some(stream_entry) = self.streams.of_consumer_mut(id) else { return };
-        let account = stream_entry.account.clone();
-        let Some(entry) = stream_entry.consumers.get_mut(&id) else { return };
+        let Some(entry) = self.consumers.get_mut(id) else { return };
         let (leads, is_new) = (!consumer.is_asleep(), consumer.committed_state().is_none());
         let requests = entry.open_requests();
         consumer.inherit_activity(&entry.consumer);
@@ -283,63 +279,34 @@ impl Shard {
         entry.handover = Handover::None;
         entry.unsent = leads.then(Box::default);
         if former.store().state().is_ok_and(|state| state.entries() > LARGE_STATE) {
-            self.spawn_free(&account, former);
+            cx.jobs.spawn_free(&self.account, former);
         }
-        self.end_requests(id, &requests, out);
+        self.end_requests(&requests, cx);
         if leads {
-            let first_info = is_new.then(|| self.consumer_info(id, true, now, out)).flatten();
-            if let Some(unsent) =
-                self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut())
+            let first_info = is_new.then(|| self.consumer_info(id, true, cx)).flatten();
+            if let Some(unsent) = self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut())
             {
                 unsent.first_info = first_info.map(Box::new);
             }
-            self.subscribe_consumer(id, out);
-            self.watch_delivery(id, now, out);
+            self.subscribe_consumer(id, cx);
+            self.watch_delivery(id, cx);
         } else {
-            unsubscribe(id, &account, out);
+            unsubscribe(id, &self.account, cx.out);
         }
-        self.pump_consumer(id, now, out);
+        self.pump_consumer(id, cx);
     }
 
     /// Tells the clients of pull requests that a former leader held to ask again.
-    pub fn end_requests(&self, id: ConsumerId, replies: &[Bytes], out: &mut dyn Host) {
-        let Some(entry) = self.streams.consumer(id) else { return };
-        let Some(stream) = self.streams.get(&entry.stream) else { return };
+    pub fn end_requests(&self, replies: &[Bytes], cx: &mut ShardContext<'_>) {
         for reply in replies {
             let status = Outgoing { header: LEADERSHIP_CHANGE, ..Outgoing::plain(reply, b"") };
-            out.send(&stream.account, entry.stream.client(), status);
+            cx.out.send(&self.account, self.id.client(), status);
         }
     }
 
-    /// The operations that a consumer's leader proposes. The cluster must propose all, or end the leadership.
-    pub fn take_consumer_proposals(&mut self, id: ConsumerId) -> Vec<ConsumerOp> {
-        let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
-        unsent.map(|unsent| std::mem::take(&mut unsent.proposals)).unwrap_or_default()
-    }
-
-    /// Whether no client would notice if a consumer's proposals were committed a little later. Those that remove
-    /// messages from the stream are noticed.
-    pub fn proposals_can_wait(&self, id: ConsumerId) -> bool {
-        self.streams.consumer(id).is_some_and(|entry| {
-            entry.unsent.as_deref().is_some_and(Unsent::can_wait)
-                && self.stream(entry.stream).is_some_and(|stream| !stream.removes_acknowledged())
-        })
-    }
-
-    /// Whether a pull request has arrived for a consumer since the last call.
-    pub fn take_new_requests(&mut self, id: ConsumerId) -> bool {
-        let unsent = self.streams.consumer_mut(id).and_then(|entry| entry.unsent.as_mut());
-        unsent.is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
-    }
-
-    /// The reply subjects of the pull requests that a consumer has not finished.
-    pub fn open_requests(&self, id: ConsumerId) -> Vec<Bytes> {
-        self.streams.consumer(id).map(|entry| entry.open_requests()).unwrap_or_default()
-    }
-
     /// The name, creation time and configuration of a stream's consumers, except those of mirrors and sources.
-    pub fn running_consumers(&self, stream: StreamId) -> Vec<(String, DateTime, ConsumerConfig)> {
-        let public = self.streams.get(&stream).into_iter().flat_map(StreamEntry::public_consumers);
+    pub fn running_consumers(&self) -> Vec<(String, DateTime, ConsumerConfig)> {
+        let public = self.consumers.public();
         public
             .map(|found| (found.name().to_owned(), found.created(), found.config().clone()))
             .collect()
@@ -348,24 +315,13 @@ impl Shard {
     /// Writes a replica's configuration to its directory, if its stream has interest or work-queue retention. This
     /// server reads the configuration from the meta group. But a reference server that takes over the directory reads
     /// it there before it hears from that group, and would empty an interest stream that seems to have no consumers.
-    pub(crate) fn store_replica_config(
-        &mut self,
-        id: ConsumerId,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let Some(stream) = self.stream_of_consumer(id) else { return };
-        let is_needed = |found: &Stream| {
-            found.removes_acknowledged() && found.config().storage == StorageType::File
-        };
-        if !self.stream(stream).is_some_and(is_needed) {
+    pub(crate) fn store_replica_config(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        if !self.stream.removes_acknowledged() || self.stream.config().storage != StorageType::File
+        {
             return;
         }
-        let Some((directory, entry)) =
-            self.consumer_directory(stream).zip(self.streams.consumer(id))
-        else {
-            return;
-        };
+        let directory = self.consumer_directory(cx);
+        let Some(entry) = self.consumers.get(id) else { return };
         let (consumer, config) = (&entry.consumer, entry.consumer.config());
         let files = open_consumer(
             &directory,
@@ -376,27 +332,21 @@ impl Shard {
         );
         let write = files.and_then(|mut files| {
             files.update_config(config.clone())?;
-            Ok(files.start_stop(now))
+            Ok(files.start_stop(cx.now))
         });
         match write {
             Ok(write) => {
                 // No reply waits for this write.
-
-                if let Some((stream_entry, write)) = self.streams.get_mut(&stream).zip(write) {
-                    stream_entry.saving.record_write(id, &write);
-                    self.spawn(JobClass::Sync, "", move || drop(write.run()), |_, (), _, _| {});
+                if let Some(write) = write {
+                    self.saving.record_write(id, &write);
+                    cx.jobs.spawn(JobClass::Sync, "", move || drop(write.run()), |_, (), _, _| {});
                 }
             }
-            Err(error) => out.log(
+            Err(error) => cx.out.log(
                 Level::Warn,
                 &format!("Could not write consumer '{}': {error}", consumer.name()),
             ),
         }
-    }
-
-    /// The stream of a consumer.
-    pub fn stream_of_consumer(&self, id: ConsumerId) -> Option<StreamId> {
-        self.streams.consumer(id).map(|entry| entry.stream)
     }
 
     /// Applies the operations of a committed entry to a consumer.
@@ -404,14 +354,13 @@ impl Shard {
         &mut self,
         id: ConsumerId,
         ops: &[ConsumerOp],
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) {
-        let Some(entry) = self.streams.consumer_mut(id) else { return };
+        let Some(entry) = self.consumers.get_mut(id) else { return };
         let (mut acknowledged, mut moved) = (Vec::new(), false);
         for op in ops {
-            acknowledged.extend(entry.consumer.apply_committed(op, now));
-            entry.consumer.record_activity(op, now);
+            acknowledged.extend(entry.consumer.apply_committed(op, cx.now));
+            entry.consumer.record_activity(op, cx.now);
             moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
             // A follower that runs the reference may forward the end of a pull request.
             let is_own = !matches!(op, ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_));
@@ -419,107 +368,61 @@ impl Shard {
                 unsent.committed += 1;
             }
         }
-        let stream = entry.stream;
         if moved {
             self.review_for_consumer(id);
         }
         // Every replica applies the acknowledgement; the stream's leader proposes the removal.
-        if self.leads_stream(stream) {
+        if self.stream.leads() {
             let runs = acknowledged.chunk_by(|before, after| before.next() == *after);
             let mut runs = runs.filter_map(|run| Some((*run.first()?, *run.last()?)));
             // An acknowledgement of policy `all` may cover many runs.
             for (first, last) in runs.by_ref().take(ops.len()) {
-                self.release_acked(stream, first, last, now, out);
+                self.release_acked(first, last, cx);
             }
-            runs.for_each(|(first, last)| self.release_later(stream, Release::acked(first, last)));
+            runs.for_each(|(first, last)| self.release_later(Release::acked(first, last), cx));
         }
-        self.pump_consumer(id, now, out);
+        self.pump_consumer(id, cx);
     }
 
     /// Requests a stream review after a consumer has skipped messages without acknowledging each of them.
     fn review_for_consumer(&mut self, id: ConsumerId) {
-        let Some(entry) = self.streams.consumer(id) else { return };
+        let Some(entry) = self.consumers.get(id) else { return };
         let delivered = entry.consumer.committed_state().map(|state| state.delivered.stream);
-        if let Some(stream) = self.streams.of_consumer_mut(id) {
-            stream.stream.request_review(StreamSequence::ZERO, delivered.unwrap_or_default());
-        }
+        self.stream.request_review(StreamSequence::ZERO, delivered.unwrap_or_default());
     }
 
-    /// The account, the stream and the name of a consumer.
-    pub fn place_of_consumer(&self, id: ConsumerId) -> Option<(String, String, String)> {
-        let entry = self.streams.consumer(id)?;
-        let stream = self.streams.get(&entry.stream)?;
-        Some((stream.account.clone(), stream.name.clone(), entry.consumer.name().to_owned()))
-    }
-
-    /// Whether a consumer's start has been committed.
-    pub fn knows_consumer(&self, id: ConsumerId) -> bool {
-        self.streams.consumer(id).is_some_and(|entry| entry.consumer.committed_state().is_some())
-    }
-
-    /// Whether a consumer keeps order per key, and has pending messages that the local replica of
-    /// its stream has not reached.
-    pub fn lacks_pending_subjects(&self, id: ConsumerId) -> bool {
-        let Some(entry) = self.streams.consumer(id) else { return false };
-        let pending = entry.consumer.committed_state().and_then(|it| it.pending.last_key_value());
-        entry.consumer.config().max_ack_pending_per_subject().is_some()
-            && pending.map(|(last, _)| *last) > self.stream(entry.stream).map(Stream::last_sequence)
-    }
-
-    /// A consumer's committed state, for a snapshot.
-    pub fn state_of_consumer(&mut self, id: ConsumerId, now: Timestamp) -> Option<Bytes> {
-        let consumer = &mut self.streams.consumer_mut(id)?.consumer;
-        let ready = consumer.replace_encoded(None).and_then(|encoded| encoded.get().cloned());
-        // An empty state would be mistaken for one that starts at the first message.
-        ready.or_else(|| consumer.committed_state().map(|state| codec::encode(state, now).into()))
-    }
-
-    /// Starts a task that does what [`Shard::state_of_consumer`] does, if the state is large. Returns whether it did;
-    /// [`TaskEvent::Encoded`] then follows with `mark`.
-    pub fn spawn_state_encoding(&mut self, id: ConsumerId, mark: GroupId, now: Timestamp) -> bool {
-        let state = self.streams.consumer(id).and_then(|entry| entry.consumer.committed_state());
-        let state = state.filter(|state| state.entries() > LARGE_STATE).cloned();
-        let Some((state, (account, ..))) =
-            state.and_then(|state| Some((state, self.place_of_consumer(id)?)))
-        else {
-            return false;
-        };
-        self.spawn_encode(account, mark, move || codec::encode(&state, now));
-        true
-    }
-
-    /// Starts a task that encodes a snapshot; [`TaskEvent::Encoded`] follows with `mark`.
-    pub fn spawn_encode(
+    /// Starts a task that does what [`ConsumerEntry::encode_state`] does, if the state is large. Returns whether it did;
+    /// [`ShardEvent::Encoded`] then follows with `mark`.
+    pub fn spawn_state_encoding(
         &mut self,
-        account: String,
+        id: ConsumerId,
         mark: GroupId,
-        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
-    ) {
-        self.spawn(JobClass::Long, &account, encode, move |engine, encoded, _, _| {
-            engine.for_cluster.tasks.push_back(TaskEvent::Encoded(mark, encoded));
-        });
+        cx: &mut ShardContext<'_>,
+    ) -> bool {
+        let state = self.consumers.get(id).and_then(|entry| entry.consumer.committed_state());
+        let state = state.filter(|state| state.entries() > LARGE_STATE).cloned();
+        let (Some(state), now) = (state, cx.now) else { return false };
+        cx.spawn_encode(self.account.clone(), mark, move || codec::encode(&state, now));
+        true
     }
 
     /// Starts a task that decodes a consumer's snapshot, if that is large. Returns whether it did;
-    /// [`TaskEvent::Decoded`] then follows with `mark`.
-    pub fn spawn_state_decoding(&mut self, id: ConsumerId, mark: JobId, encoded: &Bytes) -> bool {
-        let place =
-            self.place_of_consumer(id).filter(|_| encoded.len() > LARGE_STATE * ENTRY_BYTES);
-        let (Some((account, ..)), encoded) = (place, encoded.clone()) else { return false };
-        self.spawn(
-            JobClass::Long,
-            &account,
-            move || DecodedState::of(&encoded),
-            move |engine, decoded, _, _| {
-                engine.for_cluster.tasks.push_back(TaskEvent::Decoded(mark, decoded));
-            },
-        );
+    /// [`ShardEvent::Decoded`] then follows with `mark`.
+    pub fn spawn_state_decoding(
+        &self,
+        mark: JobId,
+        encoded: &Bytes,
+        cx: &mut ShardContext<'_>,
+    ) -> bool {
+        if encoded.len() <= LARGE_STATE * ENTRY_BYTES {
+            return false;
+        }
+        let encoded = encoded.clone();
+        let decode = move || DecodedState::of(&encoded);
+        cx.jobs.spawn(JobClass::Long, &self.account, decode, move |shard, decoded, _, _| {
+            shard.for_cluster.push(ShardEvent::Decoded(mark, decoded));
+        });
         true
-    }
-
-    /// The next result of a task that the cluster has asked for.
-    pub fn take_task_event(&mut self) -> Option<TaskEvent> {
-        self.for_cluster.tasks.pop_front()
     }
 
     /// Restores a consumer's state from a snapshot.
@@ -530,11 +433,35 @@ impl Shard {
         &mut self,
         id: ConsumerId,
         decoded: DecodedState,
-        now: Timestamp,
+        cx: &mut ShardContext<'_>,
     ) -> StoreResult<()> {
-        let entry = self.streams.consumer_mut(id).ok_or(StoreError::Closed)?;
-        entry.consumer.restore_snapshot(decoded.state?, decoded.written, now)?;
+        let entry = self.consumers.get_mut(id).ok_or(StoreError::Closed)?;
+        entry.consumer.restore_snapshot(decoded.state?, decoded.written, cx.now)?;
         self.review_for_consumer(id);
         Ok(())
+    }
+
+    /// Whether no client would notice if a consumer's proposals were committed a little later. Those that remove
+    /// messages from the stream are noticed.
+    pub fn proposals_can_wait(&self, id: ConsumerId) -> bool {
+        self.consumers.get(id).is_some_and(|entry| {
+            entry.unsent.as_deref().is_some_and(Unsent::can_wait)
+                && !self.stream.removes_acknowledged()
+        })
+    }
+
+    /// Whether a consumer keeps order per key, and has pending messages that the local replica of
+    /// its stream has not reached.
+    pub fn lacks_pending_subjects(&self, id: ConsumerId) -> bool {
+        let Some(entry) = self.consumers.get(id) else { return false };
+        let pending = entry.consumer.committed_state().and_then(|it| it.pending.last_key_value());
+        entry.consumer.config().max_ack_pending_per_subject().is_some()
+            && pending.map(|(last, _)| *last) > Some(self.stream.last_sequence())
+    }
+
+    /// The account, the stream and the name of a consumer.
+    pub fn place_of_consumer(&self, id: ConsumerId) -> Option<(String, String, String)> {
+        let name = self.consumers.get(id)?.consumer.name().to_owned();
+        Some((self.account.clone(), self.name.clone(), name))
     }
 }

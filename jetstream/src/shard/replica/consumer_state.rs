@@ -1,7 +1,7 @@
 //! Writing a replicated consumer's state to its own files, when the consumer gains or loses its RAFT log.
 //!
 //! A task does that. Nothing else may change the files meanwhile, so the cluster changes neither the consumer nor its
-//! stream while it [`is_saving`](Shard::is_saving).
+//! stream while it [`is_saving`](StreamEntry::is_saving).
 
 use super::consumer::LARGE_STATE;
 use crate::consumer::store::{ConsumerStore, codec};
@@ -10,13 +10,14 @@ use crate::disk::DiskJob;
 use crate::shard::assets::consumers::unsubscribe;
 use crate::shard::recovery::files::open_consumer;
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{AssetId, ConsumerId, GroupId, Handover, Host, Shard, StreamId, TaskEvent};
+use crate::shard::{
+    AssetId, ConsumerId, GroupId, Handover, Job, ShardContext, ShardEvent, StreamEntry,
+};
 use crate::store::error::{StoreError, StoreResult};
-use crate::util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// The maximum number of tasks of [`Shard::save_consumer`] for one stream. A state that waited for long would be stale.
+/// The maximum number of tasks of [`StreamEntry::save_consumer`] for one stream. A state that waited for long would be stale.
 const MAX_SAVING: usize = 2;
 
 /// The work on the files of a stream's replicated consumers.
@@ -43,30 +44,23 @@ impl StateWrites {
     }
 }
 
-impl Shard {
-    /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
-    pub fn is_saving(&self, id: AssetId) -> bool {
-        let entry = self.stream_of(id).and_then(|stream| self.streams.get(&stream));
-        let mut tasks = entry.into_iter().flat_map(|entry| &entry.saving.tasks);
-        tasks.any(|consumer| id.consumer().is_none_or(|id| id == *consumer))
-    }
-
+impl StreamEntry {
     /// Starts a task that writes the state of a replica to the consumer's own files, and then runs
-    /// `after_write`; [`TaskEvent::Saved`] follows with `mark`. False while enough such tasks run.
+    /// `after_write`; [`ShardEvent::Saved`] follows with `mark`. False while enough such tasks run.
     pub fn save_consumer(
         &mut self,
         id: ConsumerId,
         mark: GroupId,
         after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
-        now: Timestamp,
+        cx: &mut ShardContext<'_>,
     ) -> bool {
-        let notify = move |engine: &mut Shard, saved: StoreResult<_>, _: &mut dyn Host| {
-            engine.for_cluster.tasks.push_back(TaskEvent::Saved(mark, saved.is_ok()));
-        };
-        let entry = self.streams.of_consumer_mut(id);
-        entry.is_some_and(|entry| entry.saving.tasks.len() < MAX_SAVING)
+        let notify =
+            move |_: Option<&mut StreamEntry>, saved: StoreResult<_>, cx: &mut ShardContext<'_>| {
+                cx.for_cluster.push(ShardEvent::Saved(mark, saved.is_ok()));
+            };
+        self.saving.tasks.len() < MAX_SAVING
             && !self.is_saving(id.into())
-            && self.start_saving(id, None, after_write, now, notify).is_ok()
+            && self.start_saving(id, None, after_write, cx, notify).is_ok()
     }
 
     /// Starts a task that stops `former`, writes the committed state of a replica, and opens the files again.
@@ -75,21 +69,22 @@ impl Shard {
         id: ConsumerId,
         former: Option<Consumer>,
         after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
-        now: Timestamp,
-        then: impl FnOnce(&mut Shard, StoreResult<ConsumerStore>, &mut dyn Host) + Send + 'static,
+        cx: &mut ShardContext<'_>,
+        then: impl FnOnce(Option<&mut StreamEntry>, StoreResult<ConsumerStore>, &mut ShardContext<'_>)
+        + Send
+        + 'static,
     ) -> StoreResult<()> {
-        let stream = self.stream_of_consumer(id).ok_or(StoreError::Closed)?;
-        let directory = self.consumer_directory(stream).ok_or(StoreError::Closed)?;
-        let entry = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
-        let consumer = &mut entry.consumers.get_mut(&id).ok_or(StoreError::Closed)?.consumer;
+        let now = cx.now;
+        let directory = self.consumer_directory(cx);
+        let consumer = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
         let (name, config) = (consumer.name().to_owned(), consumer.config().clone());
         let (created, state) = (consumer.created(), consumer.committed_state().cloned());
         let is_large = state.as_ref().is_some_and(|state| state.entries() > LARGE_STATE);
         // The state of a consumer that gains its replicas will be the first entry of their log.
         let first_entry = (is_large && former.is_some()).then(|| Arc::new(OnceLock::new()));
         consumer.replace_encoded(first_entry.clone());
-        let storage = entry.stream.config().storage;
-        let writes = entry.saving.writes.iter().filter(|(consumer, _)| *consumer == id);
+        let storage = self.stream.config().storage;
+        let writes = self.saving.writes.iter().filter(|(consumer, _)| *consumer == id);
         let writes: Vec<_> = writes.filter_map(|(_, job)| job.upgrade()).collect();
         let save = move || {
             // What fails here is written again below.
@@ -112,21 +107,21 @@ impl Shard {
             after_write()?;
             open()
         };
-        entry.saving.tasks.push(id);
-        let (account, cost) =
-            (entry.account.clone(), if is_large { Cost::Grows } else { Cost::Waits });
-        self.spawn(cost.class(), &account, save, move |engine, saved, _, out| {
-            if let Some(entry) = engine.streams.get_mut(&stream) {
+        self.saving.tasks.push(id);
+        let class = if is_large { Cost::Grows } else { Cost::Waits }.class();
+        let job = Job::for_stream(self.id, class, save, move |mut entry, saved, cx| {
+            if let Some(entry) = &mut entry {
                 entry.saving.tasks.retain(|consumer| *consumer != id);
             }
-            then(engine, saved, out);
+            then(entry, saved, cx);
         });
+        cx.jobs.push(&self.account, job);
         Ok(())
     }
 
     /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated consumer. It keeps its
     /// state; clients with pull requests are told to ask again. Returns whether that is done and durable. If not, the
-    /// call must be repeated once it is not [saving](Shard::is_saving). The task runs `after_write`
+    /// call must be repeated once it is not [saving](StreamEntry::is_saving). The task runs `after_write`
     /// once the files have the state.
     ///
     /// # Errors
@@ -136,23 +131,21 @@ impl Shard {
         id: ConsumerId,
         is_replica: bool,
         after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) -> StoreResult<bool> {
-        if self.streams.consumer(id).is_some_and(|entry| entry.unsent.is_some()) {
-            self.lead_consumer(id, false, now, out)?;
+        if self.consumers.get(id).is_some_and(|entry| entry.unsent.is_some()) {
+            self.lead_consumer(id, false, cx)?;
         }
-        let stream_entry = self.streams.of_consumer_mut(id).ok_or(StoreError::Closed)?;
-        let entry = stream_entry.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
-        let (stream, is_asleep) = (entry.stream, entry.consumer.is_asleep());
-        if let Some(result) = stream_entry.saving.result.take_if(|result| result.0 == id) {
+        let entry = self.consumers.get_mut(id).ok_or(StoreError::Closed)?;
+        let is_asleep = entry.consumer.is_asleep();
+        if let Some(result) = self.saving.result.take_if(|result| result.0 == id) {
             let store = result.1?;
             entry.handover = Handover::None;
             if is_replica {
-                self.spawn_free_for_stream(stream, store);
+                cx.jobs.spawn_free(&self.account, store);
             } else {
-                let former = self.restart_consumer(id, store, false, now, out)?;
-                self.spawn_free_for_stream(stream, former);
+                let former = self.restart_consumer(id, store, false, cx)?;
+                cx.jobs.spawn_free(&self.account, former);
             }
             return Ok(true);
         }
@@ -165,15 +158,16 @@ impl Shard {
             let consumer = &entry.consumer;
             let store = ConsumerStore::in_memory(consumer.name(), consumer.config().clone())?;
             entry.handover = Handover::Unsaved;
-            former = Some(self.restart_consumer(id, store, true, now, out)?);
+            former = Some(self.restart_consumer(id, store, true, cx)?);
         }
-        self.start_saving(id, former, after_write, now, move |engine, saved, out| {
+        self.start_saving(id, former, after_write, cx, move |entry, saved, cx| {
             let failed = saved.as_ref().err().map(ToString::to_string);
-            engine.release(responses, failed.as_deref(), out);
-            if let Some(stream_entry) = engine.streams.get_mut(&stream) {
-                stream_entry.saving.result = Some(Box::new((id, saved)));
-            }
-            engine.notify_ready(stream);
+            let Some(entry) = entry else {
+                return responses.into_iter().for_each(|it| it.send(failed.as_deref(), cx.out));
+            };
+            entry.release(responses, failed.as_deref(), cx);
+            entry.saving.result = Some(Box::new((id, saved)));
+            entry.notify_ready(cx);
         })?;
         Ok(false)
     }
@@ -184,40 +178,31 @@ impl Shard {
         id: ConsumerId,
         store: ConsumerStore,
         is_replica: bool,
-        now: Timestamp,
-        out: &mut dyn Host,
+        cx: &mut ShardContext<'_>,
     ) -> StoreResult<Consumer> {
-        let entry = self.streams.consumer(id).ok_or(StoreError::Closed)?;
-        let (stream, name) = (entry.stream, entry.consumer.name().to_owned());
+        let entry = self.consumers.get(id).ok_or(StoreError::Closed)?;
+        let name = entry.consumer.name().to_owned();
         let (created, requests) = (entry.consumer.created(), entry.consumer.waiting_requests());
         let state = is_replica.then(|| entry.consumer.store().state().cloned()).transpose()?;
-        let mut found = self.new_consumer(stream, &name, created, now).ok_or(StoreError::Closed)?;
+        let mut found = self.new_consumer(&name, created, cx).ok_or(StoreError::Closed)?;
         (found.recovering, found.asleep) = (store.has_state(), is_replica);
-        let stream_entry = self.streams.get_mut(&stream).ok_or(StoreError::Closed)?;
-        let mut consumer = found.start(stream_entry.stream.store(), store, &AlwaysInterested)?;
+        let mut consumer = found.start(self.stream.store(), store, &AlwaysInterested)?;
         state.map_or(Ok(()), |state| consumer.restore_committed(state))?;
-        let entry = stream_entry.consumers.get_mut(&id).ok_or(StoreError::Closed)?;
+        let entry = self.consumers.get_mut(id).ok_or(StoreError::Closed)?;
         let former = std::mem::replace(&mut entry.consumer, consumer);
         if is_replica {
-            unsubscribe(id, &stream_entry.account, out);
-            self.end_requests(id, &requests, out);
+            unsubscribe(id, &self.account, cx.out);
+            self.end_requests(&requests, cx);
         } else {
-            self.subscribe_consumer(id, out);
-            self.watch_delivery(id, now, out);
+            self.subscribe_consumer(id, cx);
+            self.watch_delivery(id, cx);
         }
-        self.pump_consumer(id, now, out);
+        self.pump_consumer(id, cx);
         Ok(former)
     }
 
-    /// Has another thread drop what may hold a large state.
-    fn spawn_free_for_stream(&mut self, stream: StreamId, value: impl Send + 'static) {
-        if let Some(account) = self.streams.get(&stream).map(|entry| entry.account.clone()) {
-            self.spawn_free(&account, value);
-        }
-    }
-
-    /// The stream itself, or that of a consumer.
-    pub(crate) fn stream_of(&self, id: AssetId) -> Option<StreamId> {
-        id.stream().or_else(|| self.stream_of_consumer(id.consumer()?))
+    /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
+    pub fn is_saving(&self, id: AssetId) -> bool {
+        self.saving.tasks.iter().any(|saved| id.consumer().is_none_or(|id| id == *saved))
     }
 }

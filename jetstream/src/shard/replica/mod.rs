@@ -2,4 +2,5 @@
 
 pub(crate) mod consumer;
 pub(crate) mod consumer_state;
+pub(crate) mod outbox;
 pub(crate) mod stream;

@@ -3,11 +3,15 @@
 use super::job::Continuation;
 use super::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, Runnable};
 use super::store_queue::{Input, Phase, StoreQueue, Waiting};
-use crate::shard::api::dispatch::RequesterInfo;
+use crate::shard::api::request::RequesterInfo;
 use crate::shard::assets::retention::Release;
 use crate::shard::exchange::stream_of_request;
+use crate::shard::scheduler::job::Rest;
+use crate::shard::scheduler::run_queue::{NextStep, steps};
 use crate::shard::timers::Asset;
-use crate::shard::{Host, Incoming, Requester, Shard, StreamEntry, StreamId, StreamKey, Target};
+use crate::shard::{
+    Host, Incoming, Requester, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target,
+};
 use crate::util::time::Timestamp;
 use serde_json::Value;
 
@@ -27,16 +31,6 @@ impl Input {
 }
 
 impl Shard {
-    /// A stream's queue, if its input has to wait.
-    pub(crate) fn store_queue(&mut self, id: StreamId) -> Option<&mut StoreQueue> {
-        self.streams.get_mut(&id)?.store_queue.as_deref_mut()
-    }
-
-    /// A stream's queue, if work on the stream has to wait too.
-    pub(crate) fn busy_queue(&mut self, id: StreamId) -> Option<&mut StoreQueue> {
-        self.store_queue(id).filter(|queue| queue.is_busy())
-    }
-
     /// The stream that a message is for, if that stream's input has to wait.
     pub(crate) fn queued_stream(
         &self,
@@ -47,155 +41,25 @@ impl Shard {
         if self.backlog.queue_count() == 0 {
             return None;
         }
-        let id = match target {
-            Target::Publish(id)
-            | Target::DirectGet(id)
-            | Target::DirectGetLast(id)
-            | Target::Source(id, _)
-            | Target::StreamAck(id) => Some(id),
-            Target::Ack(id)
-            | Target::FlowControl(id)
-            | Target::Next(id)
-            | Target::DeadLetter(id) => self.streams.consumer(id).map(|entry| entry.stream),
-            Target::Api => self.stream_id(account, stream_of_request(subject)?),
-            Target::SnapshotAck(_)
-            | Target::Restore(_)
-            | Target::Group(_)
-            | Target::Cluster
-            | Target::Forwarded => None,
+        let entry = match target {
+            Target::Api => self.entry(self.hosted(account, stream_of_request(subject)?)?),
+            _ => self.entry(target.asset()?),
         };
-        id.filter(|id| self.streams.get(id).is_some_and(|entry| entry.store_queue.is_some()))
-    }
-
-    /// Keeps an input until its stream, which has a queue, can take it.
-    pub(crate) fn queue_last(&mut self, stream: StreamId, input: Input) {
-        let waiting = self.backlog.admit(input);
-        if let Some(queue) = self.store_queue(stream) {
-            queue.push_back(waiting);
-        }
-    }
-
-    /// Like [`Shard::queue_last`], for an input whose turn had come already.
-    pub(crate) fn queue_first(&mut self, stream: StreamId, input: Input) {
-        let waiting = self.backlog.admit(input);
-        if let Some(queue) = self.store_queue(stream) {
-            queue.push_front(waiting);
-        }
-    }
-
-    /// Runs the rest of a request as soon as its stream is not busy, before any other input.
-    pub(crate) fn resume_first(
-        &mut self,
-        stream: StreamId,
-        rest: Continuation,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        match self.busy_queue(stream) {
-            Some(_) => self.queue_first(stream, Input::Resume(rest)),
-            None => rest(self, now, out),
-        }
-    }
-
-    /// Marks a stream whose work or consumer notifications exceed one turn. The rest follows in
-    /// later turns, and the stream's input waits until then.
-    pub(crate) fn lag(&mut self, id: StreamId) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        let queue = self.backlog.open(&mut entry.store_queue);
-        if !queue.is_busy() {
-            self.ready.push(Runnable::Stream(id));
-        }
-        queue.begin_lag();
-    }
-
-    /// Suspends a stream while consumers come or go. Its input waits.
-    pub(crate) fn suspend(&mut self, id: StreamId, phase: Phase) {
-        if let Some(entry) = self.streams.get_mut(&id) {
-            self.backlog.open(&mut entry.store_queue).suspend(phase);
-        }
-    }
-
-    /// Lets a stream run that was starting.
-    pub(crate) fn resume(&mut self, id: StreamId) {
-        if self.store_queue(id).is_some_and(StoreQueue::resume) {
-            self.ready.push(Runnable::Stream(id));
-        }
-    }
-
-    /// Defers the removal of messages that no consumer needs.
-    pub(crate) fn release_later(&mut self, id: StreamId, release: Release) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        if entry.store_queue.is_none() {
-            self.ready.push(Runnable::Stream(id));
-        }
-        self.backlog.open(&mut entry.store_queue).push_release(release);
-    }
-
-    /// Notifies consumers of a bounded number of changes to messages, and starts counting their
-    /// pending messages. When that is done, handles the writes that finished and the deadlines that
-    /// passed meanwhile.
-    pub(super) fn catch_up(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        let queue = self.backlog.open(&mut entry.store_queue);
-        if queue.phase() != Phase::Running {
-            return self.wake_waiting(id);
-        }
-        // A stream that lags already does not add itself to the run queue.
-        queue.begin_lag();
-        self.pump_stream(id, now, out);
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        entry.end_trace();
-        if entry.is_cut_short
-            || entry.stream.has_more()
-            || self.spawn_count(id)
-            || self.spawn_start(id, now)
-        {
-            return;
-        }
-        let Some(entry) = self.streams.get_mut(&id) else { return };
-        let Some(queue) = &mut entry.store_queue else { return };
-        let (flushed, due) = queue.end_lag();
-        self.commits.requeue(id, &entry.sync);
-        for flush in flushed {
-            self.apply_flush(flush, now, out);
-        }
-        self.mark_dirty(id);
-        self.pump_stream(id, now, out);
-        self.wake_waiting(id);
-        for (position, consumer) in due.into_iter().enumerate() {
-            if position < MAX_CONSUMERS_PER_TURN {
-                self.tick_consumer(consumer, now, out);
-            } else {
-                self.schedule.arm(Asset::Consumer(consumer), Some(now));
-            }
-        }
-    }
-
-    /// Carries out the effects that streams have left for later turns, because there will be none.
-    /// They include the acknowledgements of stored messages.
-    pub(crate) fn finish_effects(&mut self, now: Timestamp, out: &mut dyn Host) {
-        let can_continue = |entry: &StreamEntry| {
-            entry.is_cut_short && !entry.is_leased() && entry.phase() == Phase::Running
-        };
-        while let Some(id) =
-            self.streams.iter().filter(|(_, entry)| can_continue(entry)).map(|(id, _)| *id).min()
-        {
-            self.catch_up(id, now, out);
-            self.commit(now, out);
-        }
+        entry.filter(|entry| entry.store_queue.is_some()).map(StreamEntry::id)
     }
 
     /// Does a bounded part of the work that waits for a stream.
     pub(crate) fn run_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let Some(queue) = self.store_queue(id).filter(|it| it.phase() == Phase::Running) else {
+        let (Some(entry), mut cx) = self.split(Some(id), now, out) else { return };
+        if entry.phase() != Phase::Running {
             return;
-        };
-        if queue.is_busy() && !queue.is_leased() {
-            self.run_unfinished(id, now, out);
-        } else if !self.change_subjects(id, out) {
+        }
+        if entry.is_busy() && !entry.is_leased() {
+            entry.run_unfinished(&mut cx);
+        } else if !entry.change_subjects(&mut cx) {
             // The input waits for the remaining subscriptions.
-        } else if let Some(release) = self.store_queue(id).and_then(StoreQueue::pop_release) {
-            self.resume_release(id, release, now, out);
+        } else if let Some(release) = entry.store_queue.as_mut().and_then(|it| it.pop_release()) {
+            entry.resume_release(release, &mut cx);
         } else if !self.dispatch_queued(id, now, out) {
             return;
         }
@@ -208,19 +72,19 @@ impl Shard {
             if dispatched > 0 && out.is_turn_over() {
                 break;
             }
-            let Some(entry) = self.streams.get_mut(&id) else { return false };
+            let Some(entry) = self.streams.get_mut(id) else { return false };
             let Some(queue) = &mut entry.store_queue else { return false };
             if queue.is_leased() {
                 // The stream is queued again when its store returns.
                 return false;
             }
-            if entry.subject_changes.is_some() || queue.is_busy() || queue.has_releases() {
+            if entry.subscriptions.is_changing() || queue.is_busy() || queue.has_releases() {
                 // The last input has started work that must finish first.
                 break;
             }
             let Some(waiting) = queue.pop() else {
                 entry.store_queue = None;
-                self.spawn_rollup(id);
+                self.with_stream(id, now, out, StreamEntry::spawn_rollup);
                 return false;
             };
             self.dispatch(waiting, now, out);
@@ -234,40 +98,10 @@ impl Shard {
                 self.receive(target, &account, message, &RequesterInfo(requester), now, out);
             }
             Input::Traced { stream, message, trace } => {
-                self.publish_traced(stream, message, trace, now, out);
+                self.with_stream(stream, now, out, |it, cx| it.publish_traced(message, trace, cx));
             }
             Input::Resume(rest) => rest(self, now, out),
         }
-    }
-
-    /// Keeps the requests that wait for a stream which is about to be deleted, and returns its
-    /// account and name if there are any. In a cluster they are dropped: the stream may go on
-    /// elsewhere.
-    pub(crate) fn keep_requests_of(&mut self, id: StreamId) -> Option<StreamKey> {
-        let entry = self.streams.get_mut(&id).filter(|_| self.settings.clustered.is_none())?;
-        let waiting = entry.store_queue.as_mut()?.take_all();
-        let name = StreamKey::new(&entry.account, &entry.name);
-        (!waiting.is_empty()).then(|| {
-            waiting.into_iter().for_each(|it| self.backlog.push_by_name(name.clone(), it));
-            name
-        })
-    }
-
-    /// Queues a request about a stream that is being created, or behind those that waited for a
-    /// deleted stream of that name. Returns it if it need not wait.
-    pub(crate) fn queue_by_name(
-        &mut self,
-        account: &str,
-        message: Incoming,
-        requester: &dyn Requester,
-    ) -> Option<Incoming> {
-        let name = stream_of_request(&message.subject).map(|name| StreamKey::new(account, name));
-        let Some(name) = name.filter(|name| self.backlog.is_blocked(name)) else {
-            return Some(message);
-        };
-        let waiting = self.backlog.admit(Input::message(Target::Api, account, message, requester));
-        self.backlog.push_by_name(name, waiting);
-        None
     }
 
     /// Serves the requests that are queued under a stream's name. Once that stream exists, the rest
@@ -281,7 +115,7 @@ impl Shard {
         let step = move |shard: &mut Shard, now, out: &mut dyn Host| {
             let mut queue = shard.backlog.unblock_name(&name);
             for dispatched in 0.. {
-                if shard.creations.contains_key(&name) {
+                if shard.creations.contains(&name) {
                     // The end of the creation resumes them.
                     shard.backlog.block_name(name.clone(), queue);
                     return Progress::Done(());
@@ -289,11 +123,11 @@ impl Shard {
                 if queue.is_empty() {
                     return Progress::Done(());
                 }
-                if let Some(id) = shard.stream_id(&name.account, &name.name) {
-                    shard.lag(id);
-                    if let Some(own) = shard.store_queue(id) {
-                        own.prepend(queue);
-                    }
+                if let Some(id) = shard.hosted(&name.account, &name.name) {
+                    shard.with_stream(id, now, out, |entry, cx| {
+                        entry.lag(cx);
+                        cx.backlog.open(&mut entry.store_queue).prepend(queue);
+                    });
                     return Progress::Done(());
                 }
                 if dispatched == MAX_DISPATCHED_PER_TURN || (dispatched > 0 && out.is_turn_over()) {
@@ -307,6 +141,128 @@ impl Shard {
             shard.backlog.block_name(name.clone(), queue);
             Progress::More
         };
-        self.in_steps(step, |_, (), _, _| {}, now, out);
+        self.run_step(steps(step, |_, (), _, _| {}), now, out);
+    }
+
+    /// Does one step, and queues the next one.
+    pub(crate) fn run_step(&mut self, mut next: NextStep, now: Timestamp, out: &mut dyn Host) {
+        let awaited = match next(self, now, out) {
+            Progress::Done(()) => return,
+            Progress::More => None,
+            Progress::AwaitsStore(stream) => Some(stream),
+        };
+        match awaited.and_then(|stream| self.streams.get_mut(stream)) {
+            Some(entry) => entry.parked.push(Runnable::Step(next)),
+            None => self.ready.push(Runnable::Step(next)),
+        }
+    }
+}
+
+impl StreamEntry {
+    /// Keeps an input until its stream, which has a queue, can take it.
+    pub(crate) fn queue_last(&mut self, input: Input, cx: &mut ShardContext<'_>) {
+        let waiting = cx.backlog.admit(input);
+        if let Some(queue) = &mut self.store_queue {
+            queue.push_back(waiting);
+        }
+    }
+
+    /// Like [`StreamEntry::queue_last`], for an input whose turn had come already.
+    pub(crate) fn queue_first(&mut self, input: Input, cx: &mut ShardContext<'_>) {
+        let waiting = cx.backlog.admit(input);
+        if let Some(queue) = &mut self.store_queue {
+            queue.push_front(waiting);
+        }
+    }
+
+    /// Marks a stream whose work or consumer notifications exceed one turn. The rest follows in
+    /// later turns, and the stream's input waits until then.
+    pub(crate) fn lag(&mut self, cx: &mut ShardContext<'_>) {
+        let queue = cx.backlog.open(&mut self.store_queue);
+        if !queue.is_busy() {
+            cx.ready.push(Runnable::Stream(self.id));
+        }
+        queue.begin_lag();
+    }
+
+    /// Suspends a stream while consumers come or go. Its input waits.
+    pub(crate) fn suspend(&mut self, phase: Phase, cx: &mut ShardContext<'_>) {
+        cx.backlog.open(&mut self.store_queue).suspend(phase);
+    }
+
+    /// Lets a stream run that was starting.
+    pub(crate) fn resume(&mut self, cx: &mut ShardContext<'_>) {
+        if self.store_queue.as_deref_mut().is_some_and(StoreQueue::resume) {
+            cx.ready.push(Runnable::Stream(self.id));
+        }
+    }
+
+    /// Defers the removal of messages that no consumer needs.
+    pub(crate) fn release_later(&mut self, release: Release, cx: &mut ShardContext<'_>) {
+        if self.store_queue.is_none() {
+            cx.ready.push(Runnable::Stream(self.id));
+        }
+        cx.backlog.open(&mut self.store_queue).push_release(release);
+    }
+
+    /// Notifies consumers of a bounded number of changes to messages, and starts counting their
+    /// pending messages. When that is done, handles the writes that finished and the deadlines that
+    /// passed meanwhile.
+    pub(crate) fn catch_up(&mut self, cx: &mut ShardContext<'_>) {
+        let queue = cx.backlog.open(&mut self.store_queue);
+        if queue.phase() != Phase::Running {
+            return self.wake_waiting(cx);
+        }
+        // A stream that lags already does not add itself to the run queue.
+        queue.begin_lag();
+        self.pump_stream(cx);
+        self.end_trace();
+        if self.notifications.is_cut_short()
+            || self.stream.has_more()
+            || self.spawn_count(cx)
+            || self.spawn_start(cx)
+        {
+            return;
+        }
+        let Some(queue) = &mut self.store_queue else { return };
+        let (flushed, due) = queue.end_lag();
+        cx.commits.requeue(self.id, &self.sync);
+        for flush in flushed {
+            self.apply_flush(flush, cx);
+        }
+        self.mark_dirty(cx);
+        self.pump_stream(cx);
+        self.wake_waiting(cx);
+        for (position, consumer) in due.into_iter().enumerate() {
+            if position < MAX_CONSUMERS_PER_TURN {
+                self.tick_consumer(consumer, cx);
+            } else {
+                cx.schedule.arm(Asset::Consumer(consumer), Some(cx.now));
+            }
+        }
+    }
+
+    /// A stream's queue, if work on the stream has to wait too.
+    pub(crate) fn busy_queue(&mut self) -> Option<&mut StoreQueue> {
+        self.store_queue.as_deref_mut().filter(|queue| queue.is_busy())
+    }
+}
+
+/// Runs the rest of a request as soon as its stream is not busy, before any other input.
+pub(crate) fn resume_first(
+    entry: Option<&mut StreamEntry>,
+    cx: &mut ShardContext<'_>,
+    rest: impl Rest,
+) {
+    match entry {
+        Some(entry) if entry.is_busy() => {
+            let id = entry.id;
+            let rest: Continuation = Box::new(move |shard, now, out| {
+                let (entry, mut cx) = shard.split(Some(id), now, out);
+                rest(entry, &mut cx);
+            });
+            entry.queue_first(Input::Resume(rest), cx);
+        }
+        entry => rest(entry, cx),
     }
 }

@@ -4,13 +4,21 @@
 //! which runs at most once too, in [`Shard::finish`].
 
 use crate::disk::DiskJob;
-use crate::shard::{ConsumerId, Host, Shard, StreamId};
+use crate::shard::{AssetId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use crate::util::time::Timestamp;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The rest of some work, which runs under the shard's lock.
 pub(crate) type Continuation = Box<dyn FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send>;
+
+/// The rest of some work on a stream. It gets no entry if the stream is gone by then.
+pub(crate) trait Rest:
+    FnOnce(Option<&mut StreamEntry>, &mut ShardContext<'_>) + Send + 'static
+{
+}
+
+impl<F: FnOnce(Option<&mut StreamEntry>, &mut ShardContext<'_>) + Send + 'static> Rest for F {}
 
 /// Decides a job's queue and priority: see [`JobQueue`](super::job_queue::JobQueue).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,16 +39,10 @@ pub(crate) enum JobClass {
     Unlink,
 }
 
-/// A write of which a stream or consumer has at most one in flight, and keeps the result itself.
-/// These are on the message path, so they have no closure.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Flush {
-    Stream(StreamId),
-    Consumer(ConsumerId),
-}
-
 enum Work {
-    Flush(Flush, Arc<DiskJob>),
+    /// A write of which a stream or consumer has at most one in flight, and keeps the result itself.
+    /// These are on the message path, so they have no closure.
+    Flush(AssetId, Arc<DiskJob>),
     Closure(Mutex<State>),
 }
 
@@ -81,10 +83,10 @@ impl Job {
         Job { class, work: Work::Closure(Mutex::new(State::Waiting(Box::new(run)))) }
     }
 
-    pub(crate) fn flush(flush: Flush, disk: Arc<DiskJob>) -> Job {
+    pub(crate) fn flush(flush: AssetId, disk: Arc<DiskJob>) -> Job {
         let class = match flush {
-            Flush::Stream(_) => JobClass::Sync,
-            Flush::Consumer(_) => JobClass::StateWrite,
+            AssetId::Stream(_) => JobClass::Sync,
+            AssetId::Consumer(_) => JobClass::StateWrite,
         };
         Job { class, work: Work::Flush(flush, disk) }
     }
@@ -112,50 +114,33 @@ impl Job {
     pub fn computes(&self) -> bool {
         !matches!(self.class, JobClass::Sync | JobClass::Short | JobClass::StateWrite)
     }
-}
 
-impl Shard {
-    /// Queues a job on behalf of an account. `done` gets the result of `work`.
-    pub(crate) fn spawn<T: Send + 'static>(
-        &mut self,
+    /// A job whose result goes to a stream's entry, or to none if the stream is gone by then.
+    pub(crate) fn for_stream<T: Send + 'static>(
+        id: StreamId,
         class: JobClass,
-        account: &str,
         work: impl FnOnce() -> T + Send + 'static,
-        done: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
-    ) {
-        self.jobs.push(account, Job::new(class, work, done));
+        done: impl FnOnce(Option<&mut StreamEntry>, T, &mut ShardContext<'_>) + Send + 'static,
+    ) -> Job {
+        Job::new(class, work, move |shard, result, now, out| {
+            let (entry, mut cx) = shard.split(Some(id), now, out);
+            done(entry, result, &mut cx);
+        })
     }
 
-    /// Queues a job that waits for the disk, and whose end nothing waits for.
-    pub fn spawn_write(&mut self, write: impl FnOnce() + Send + 'static) {
-        self.spawn(JobClass::Short, "", write, |_, (), _, _| {});
-    }
-
-    /// Queues a job that drops a value which holds much memory.
-    pub(crate) fn spawn_free(&mut self, account: &str, value: impl Send + 'static) {
-        self.spawn(JobClass::Long, account, move || drop(value), |_, (), _, _| {});
-    }
-
-    /// The next job that no thread has taken yet.
-    pub fn next_job(&mut self) -> Option<Job> {
-        self.jobs.pop_urgent().or_else(|| self.next_maintenance()).or_else(|| self.jobs.pop_long())
-    }
-
-    /// Whether [`Shard::next_job`] has a job.
-    pub fn has_jobs(&self) -> bool {
-        self.jobs.has_next()
-    }
-
-    /// Handles the result of a job that has run.
-    pub fn finish(&mut self, job: &Job, now: Timestamp, out: &mut dyn Host) {
-        self.debug_check();
-        self.jobs.finished(job.class);
-        match &job.work {
-            Work::Flush(flush, _) => self.end_flush(*flush, now, out),
+    /// What is left to do after the job has run; `None` before that, or the second time.
+    pub(crate) fn take_outcome(&self) -> Option<Outcome> {
+        match &self.work {
+            Work::Flush(flush, _) => Some(Outcome::Flushed(*flush)),
             Work::Closure(state) => match replace(state, State::Empty) {
-                State::Done(done) => done(self, now, out),
-                _ => debug_assert!(false, "a job is finished once, after it has run"),
+                State::Done(done) => Some(Outcome::Call(done)),
+                _ => None,
             },
         }
     }
+}
+
+pub(crate) enum Outcome {
+    Flushed(AssetId),
+    Call(Continuation),
 }

@@ -1,7 +1,7 @@
 //! The jobs that no thread has taken yet, and the order in which threads get them.
 
 use super::job::{Job, JobClass};
-use crate::shard::StreamId;
+use crate::shard::{Host, Shard, StreamId};
 use crate::util::time::Timestamp;
 use std::collections::VecDeque;
 
@@ -110,6 +110,22 @@ impl JobQueue {
     #[cfg(test)]
     pub fn pop_short(&mut self) -> Option<Job> {
         self.short.remove(self.short.iter().position(|job| job.class() == JobClass::Short)?)
+    }
+
+    /// Queues a job on behalf of an account. `done` gets the result of `work`.
+    pub(crate) fn spawn<T: Send + 'static>(
+        &mut self,
+        class: JobClass,
+        account: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+        done: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
+    ) {
+        self.push(account, Job::new(class, work, done));
+    }
+
+    /// Queues a job that drops a value which holds much memory.
+    pub(crate) fn spawn_free(&mut self, account: &str, value: impl Send + 'static) {
+        self.spawn(JobClass::Long, account, move || drop(value), |_, (), _, _| {});
     }
 }
 

@@ -5,7 +5,7 @@
 //!   ([`store_jobs`]), and the stream's input waits in its [`store_queue`] meanwhile;
 //! - a step, which runs under the lock within a budget ([`run_queue`]).
 
-mod dispatch;
+pub(crate) mod dispatch;
 pub(crate) mod job;
 pub(crate) mod job_queue;
 pub(crate) mod run_queue;

@@ -77,55 +77,36 @@ impl RunQueue {
     pub fn queued(&self) -> u64 {
         self.served + self.ready.len() as u64
     }
-}
-
-impl Shard {
-    /// Calls `step` now, and then once in each turn until it is done. `then` gets the result.
-    pub(crate) fn in_steps<T>(
-        &mut self,
-        mut step: impl FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<T> + Send + 'static,
-        then: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) {
-        let mut then = Some(then);
-        let next: NextStep = Box::new(move |shard, now, out| match step(shard, now, out) {
-            Progress::Done(result) => {
-                if let Some(then) = then.take() {
-                    then(shard, result, now, out);
-                }
-                Progress::Done(())
-            }
-            Progress::More => Progress::More,
-            Progress::AwaitsStore(stream) => Progress::AwaitsStore(stream),
-        });
-        self.run_step(next, now, out);
-    }
 
     /// Calls `step` in a later turn.
-    pub(crate) fn in_next_turn(
+    pub fn push_call(
         &mut self,
         step: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
     ) {
         let mut step = Some(step);
-        self.ready.push(Runnable::Step(Box::new(move |shard, now, out| {
+        self.push(Runnable::Step(Box::new(move |shard, now, out| {
             step.take().into_iter().for_each(|step| step(shard, now, out));
             Progress::Done(())
         })));
     }
+}
 
-    /// Does one step, and queues the next one.
-    pub(crate) fn run_step(&mut self, mut next: NextStep, now: Timestamp, out: &mut dyn Host) {
-        let awaited = match next(self, now, out) {
-            Progress::Done(()) => return,
-            Progress::More => None,
-            Progress::AwaitsStore(stream) => Some(stream),
-        };
-        match awaited.and_then(|stream| self.streams.get_mut(&stream)) {
-            Some(entry) => entry.parked.push(Runnable::Step(next)),
-            None => self.ready.push(Runnable::Step(next)),
+/// Work that calls `step` once in each turn until it is done. `then` gets the result.
+pub(crate) fn steps<T>(
+    mut step: impl FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<T> + Send + 'static,
+    then: impl FnOnce(&mut Shard, T, Timestamp, &mut dyn Host) + Send + 'static,
+) -> NextStep {
+    let mut then = Some(then);
+    Box::new(move |shard, now, out| match step(shard, now, out) {
+        Progress::Done(result) => {
+            if let Some(then) = then.take() {
+                then(shard, result, now, out);
+            }
+            Progress::Done(())
         }
-    }
+        Progress::More => Progress::More,
+        Progress::AwaitsStore(stream) => Progress::AwaitsStore(stream),
+    })
 }
 
 #[cfg(test)]

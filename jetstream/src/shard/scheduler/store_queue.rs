@@ -1,9 +1,10 @@
 //! The input that waits while a stream cannot take it: a job has its store, it lags behind its own
 //! work, or it is suspended.
 
-use super::job::{Continuation, Flush};
+use super::job::Continuation;
 use crate::shard::assets::retention::Release;
-use crate::shard::{ConsumerId, Incoming, StreamId, StreamKey, Target, Trace};
+use crate::shard::exchange::stream_of_request;
+use crate::shard::{AssetId, ConsumerId, Incoming, StreamId, StreamKey, Target, Trace};
 use crate::util::meter::{Charge, Meter};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
@@ -106,10 +107,6 @@ impl Backlog {
         *queue = first;
     }
 
-    pub fn is_blocked(&self, name: &StreamKey) -> bool {
-        self.by_name.contains_key(name)
-    }
-
     /// Queues a request behind the others that wait for a name.
     pub fn push_by_name(&mut self, name: StreamKey, waiting: Waiting) {
         self.by_name.entry(name).or_default().push_back(waiting);
@@ -118,6 +115,12 @@ impl Backlog {
     /// Ends the wait for a name, and returns the requests.
     pub fn unblock_name(&mut self, name: &StreamKey) -> VecDeque<Waiting> {
         self.by_name.remove(name).unwrap_or_default()
+    }
+
+    /// The name that a request must wait for, if any.
+    pub fn blocked_name(&self, account: &str, subject: &[u8]) -> Option<StreamKey> {
+        let name = self.has_names().then(|| stream_of_request(subject))??;
+        Some(StreamKey::new(account, name)).filter(|name| self.by_name.contains_key(name))
     }
 }
 
@@ -144,7 +147,7 @@ pub(crate) struct StoreQueue {
     /// How many of those, and a turn more, come before the next reader may lease the store.
     owed: usize,
     /// Writes that have finished.
-    flushed: Vec<Flush>,
+    flushed: Vec<AssetId>,
     /// Consumers whose deadline has passed.
     due: Vec<ConsumerId>,
     /// Messages that no consumer may need any more.
@@ -204,12 +207,12 @@ impl StoreQueue {
 
     /// Ends the lag of a running stream. Returns the writes that finished meanwhile, and the
     /// consumers that became due.
-    pub fn end_lag(&mut self) -> (Vec<Flush>, Vec<ConsumerId>) {
+    pub fn end_lag(&mut self) -> (Vec<AssetId>, Vec<ConsumerId>) {
         self.lags = self.phase != Phase::Running;
         (std::mem::take(&mut self.flushed), std::mem::take(&mut self.due))
     }
 
-    pub fn record_flush(&mut self, flush: Flush) {
+    pub fn record_flush(&mut self, flush: AssetId) {
         self.flushed.push(flush);
     }
 

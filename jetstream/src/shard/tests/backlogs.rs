@@ -75,7 +75,7 @@ fn a_purge_checks_the_keys_of_a_last_per_subject_consumer_in_parts() {
     bench.api("CONSUMER.CREATE.s.c", &config(&last));
     bench.in_short_turns("$JS.API.STREAM.PURGE.s", r#"{"filter":"s.0.*"}"#);
     let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");
-    let entry = bench.engine.streams.consumer(id).expect("it runs");
+    let entry = bench.engine.consumer(id).expect("it runs");
     assert!(entry.consumer.holds_deliveries(), "half of the keys are left");
     assert_eq!(bench.count("num_pending"), MESSAGES / 2);
     assert_eq!(bench.pull_all().len(), MESSAGES / 2);
@@ -190,7 +190,7 @@ fn a_stored_consumer_starts_in_short_turns() {
     bench.api("CONSUMER.PAUSE.s.c", r#"{"pause_until":"2100-01-01T00:00:00Z"}"#);
     let Bench { engine, world, now, .. } = &mut bench;
     while let Some(closing) = engine.remove_account_step("$G", *now, world) {
-        assert_eq!(closing.run(&engine.parallel_for(), *now), [] as [String; 0]);
+        assert_eq!(closing.run(engine.files().parallel_for(), *now), [] as [String; 0]);
     }
     *now = Timestamp::from_seconds(now.seconds() + 90);
     let opened = engine.account_opener(&deletion::global()).expect("it is gone").open(*now);
@@ -214,7 +214,7 @@ fn a_stream_learns_the_filters_of_many_consumers_before_it_takes_a_message() {
     let update = r#"{"name":"s","subjects":["s.*"],"storage":"memory","retention":"interest"}"#;
     bench.publish_in("$G", "$JS.API.STREAM.UPDATE.s", "inbox", "", update);
     assert!(
-        bench.engine.streams.values().any(|entry| !entry.unaware.is_empty()),
+        bench.engine.streams.values().any(|entry| entry.notifications.has_unaware()),
         "it took one turn"
     );
     for subject in ["s.0", "s.nobody", "s.999"] {
@@ -234,20 +234,29 @@ fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, Co
     let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");
     while !bench
         .engine
-        .convert_consumer(id, true, || Ok(()), bench.now, &mut bench.world)
+        .with_stream(id, bench.now, &mut bench.world, |it, cx| {
+            it.convert_consumer(id, true, || Ok(()), cx)
+        })
+        .expect("it runs")
         .expect("saved")
     {
         bench.settle();
     }
     before_election(&mut bench, id);
-    bench.engine.lead_consumer(id, true, bench.now, &mut bench.world).expect("it starts");
+    bench
+        .engine
+        .with_stream(id, bench.now, &mut bench.world, |it, cx| it.lead_consumer(id, true, cx))
+        .expect("it runs")
+        .expect("it starts");
     (bench, id)
 }
 
 #[test]
 fn a_task_encodes_the_first_entry_of_a_consumer_that_gains_replicas() {
     let (mut bench, id) = scaled_up(|_, _| ());
-    let (taken, state) = work_counter::of(|| bench.engine.state_of_consumer(id, bench.now));
+    let (taken, state) = work_counter::of(|| {
+        bench.engine.consumer_mut(id).and_then(|it| it.encode_state(bench.now))
+    });
     assert!(taken <= MAX_STEPS, "{taken} steps");
     assert_eq!(codec::decode(&state.expect("a state")).expect("sound").pending.len(), MESSAGES);
 }
@@ -257,8 +266,14 @@ fn a_state_that_changes_before_the_election_is_encoded_again() {
     let (mut bench, id) = scaled_up(|bench, id| {
         let (consumer, stream) = (ConsumerSequence::new(1), StreamSequence::new(1));
         let acked = [ConsumerOp::Acked { consumer, stream }];
-        bench.engine.apply_to_consumer(id, &acked, bench.now, &mut bench.world);
+        bench
+            .engine
+            .with_stream(id, bench.now, &mut bench.world, |it, cx| {
+                it.apply_to_consumer(id, &acked, cx)
+            })
+            .expect("it runs");
     });
-    let state = bench.engine.state_of_consumer(id, bench.now).expect("a state");
+    let state =
+        bench.engine.consumer_mut(id).and_then(|it| it.encode_state(bench.now)).expect("a state");
     assert_eq!(codec::decode(&state).expect("sound").pending.len(), MESSAGES - 1);
 }

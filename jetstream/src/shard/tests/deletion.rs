@@ -178,7 +178,7 @@ fn what_an_interrupted_purge_has_left_is_removed_at_the_start() {
         disk.create_dir_all(&store.join(dir)).expect("room");
     }
     let mut bench = Bench::on(disk.clone());
-    bench.engine.remove_hidden(&mut bench.world);
+    bench.engine.files().remove_hidden(&mut bench.world);
     let left: Vec<String> = disk.list(&store).expect("there").into_iter().map(|e| e.name).collect();
     assert_eq!(left, [".snapshot"]);
 }
@@ -200,7 +200,7 @@ fn an_account_goes_and_comes_back_in_short_turns() {
         work_counter::of(|| engine.remove_account_step("$G", *now, world))
     {
         assert!(taken <= MAX_STEPS, "{taken} steps to stop");
-        assert_eq!(closing.run(&engine.parallel_for(), *now), [] as [String; 0]);
+        assert_eq!(closing.run(engine.files().parallel_for(), *now), [] as [String; 0]);
     }
     assert!(world.subscriptions.is_empty(), "{:?}", world.subscriptions);
     assert_eq!(engine.usage().used.get(StorageType::File), 0);
@@ -268,8 +268,8 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         let acks: Vec<String> = replies.filter(|reply| reply.starts_with("$JS.ACK.")).collect();
         acks[1..].iter().for_each(|ack| bench.publish_in("$G", ack, "", "", "+ACK"));
         let Bench { engine, world, now, .. } = &mut bench;
-        let id = engine.stream_id("$G", "s").expect("it runs");
-        let store = engine.streams.get_mut(&id).expect("it runs").stream.store();
+        let id = engine.hosted("$G", "s").expect("it runs");
+        let store = engine.streams.get_mut(id).expect("it runs").stream.store();
         let retention = serde_json::from_value(retention.into()).expect("a policy");
         let config = crate::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
@@ -278,7 +278,7 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         engine.apply_opened_account(global(), true, Some(opened), *now, world);
         while engine.recover_account_step("$G", *now, world) {}
         engine.end_recovery("$G");
-        let (id, mut before) = (engine.stream_id("$G", "s").expect("it runs"), messages as u64);
+        let (id, mut before) = (engine.hosted("$G", "s").expect("it runs"), messages as u64);
         while before > left {
             let stored = engine.stream(id).expect("it runs").state().messages;
             assert!(before - stored <= 500, "{} messages removed in one turn", before - stored);
@@ -375,7 +375,7 @@ fn nothing_waits_for_the_files_of_deleted_streams_to_be_unlinked() {
     bench.finish_one_job();
     assert_eq!((bench.sent_to("stored").len(), bench.sent_to("deleted").len()), (1, 5));
     let (disk, streams) = (
-        bench.engine.disk.clone(),
+        bench.engine.disk().clone(),
         crate::shard::recovery::paths::streams(&settings().store_dir, "$G"),
     );
     assert_eq!(disk.list(&streams).expect("there").len(), 6);

@@ -3,7 +3,7 @@
 use super::sharding::facts;
 use super::*;
 use crate::shard::scheduler::slow_read::MAX_UNFINISHED;
-use crate::shard::{GroupId, StreamId};
+use crate::shard::{GroupId, StreamEntry, StreamId};
 use crate::store::Access;
 use crate::store::file::encryption::Cipher;
 use crate::types::StreamSequence;
@@ -98,21 +98,32 @@ fn a_stream_has_one_sync_job_although_its_interval_ends() {
         let mut watched = Watched::with(Settings { commit, ..settings() });
         watched.bench.create("S", "");
         watched.bench.request("S", "x");
-        let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+        let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
         let mut jobs = Vec::new();
         for is_periodic in [is_periodic_first, !is_periodic_first] {
             let Bench { engine, world, now, .. } = &mut watched.bench;
             if is_periodic {
-                engine.sync_late(now.saturating_add(Duration::from_secs(2)));
+                for id in engine.commits.take_late(now.saturating_add(Duration::from_secs(2))) {
+                    engine.with_stream(
+                        id,
+                        now.saturating_add(Duration::from_secs(2)),
+                        world,
+                        StreamEntry::sync_late,
+                    );
+                }
             } else {
-                engine.mark_stream(id, GroupId::new(7), world).expect("a state");
+                engine
+                    .with_stream(id, *now, world, |it, cx| it.mark_stream(GroupId::new(7), cx))
+                    .expect("it runs")
+                    .expect("a state");
             }
             jobs.extend(watched.bench.start_commit());
         }
         assert_eq!(jobs.len(), 1);
         watched.bench.publish_in("$G", "S", "stored", "", "x");
         assert_eq!(watched.under_lock(|watched| watched.run(&jobs[0])).syncs, 0);
-        assert_eq!(watched.bench.engine.take_reached(), Some((GroupId::new(7), true)));
+        let event = watched.bench.engine.outbox().poll_event();
+        assert!(matches!(event, Some(ShardEvent::Reached(mark, true)) if mark.get() == 7));
         assert_eq!(watched.bench.got("stored").len(), 1);
     }
 }
@@ -163,7 +174,7 @@ fn a_purge_of_a_small_stream_does_not_wait_for_long_tasks() {
     let mut watched = Watched::new();
     watched.bench.create("S", "");
     watched.bench.request("S", "x");
-    (0..4).for_each(|_| watched.bench.engine.spawn_free("$G", ()));
+    (0..4).for_each(|_| watched.bench.engine.jobs.spawn_free("$G", ()));
     let long = watched.bench.start_commit();
     assert_eq!(long.len(), 2);
     watched.ask("STREAM.PURGE.S", r#"{"filter":"S"}"#);
@@ -269,9 +280,12 @@ fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
     watched.bench.after(30);
     let before = watched.disk.bytes_read();
     let Bench { engine, world, now, .. } = &mut watched.bench;
-    let id = engine.stream_id("$G", "S").expect("the stream");
-    engine.replicate_stream(id, *now, world).expect("synced");
-    engine.release_replica(id, *now, world);
+    let id = engine.hosted("$G", "S").expect("the stream");
+    engine
+        .with_stream(id, *now, world, StreamEntry::replicate_stream)
+        .expect("it runs")
+        .expect("synced");
+    engine.with_stream(id, *now, world, StreamEntry::release_replica).expect("it runs");
     let read = watched.disk.bytes_read() - before;
     assert!(read < 50_000, "{read} bytes");
     let response = watched.bench.request_in("$G", "S", &header(0), "x");
@@ -290,19 +304,31 @@ fn a_replica_applies_removals_without_syncing_outside_jobs() {
     const FOURTH: StreamSequence = StreamSequence::new(4);
     let changes: [Change; 4] = [
         |engine, id, now, out| {
-            engine.remove_committed(id, FOURTH, true, now, out) == Ok(Some(Ok(())))
+            engine
+                .with_stream(id, now, out, |it, cx| it.remove_committed(FOURTH, true, cx))
+                .expect("it runs")
+                == Ok(Some(Ok(())))
         },
         |engine, id, now, out| {
-            engine.remove_committed(id, FOURTH, false, now, out) == Ok(Some(Ok(())))
+            engine
+                .with_stream(id, now, out, |it, cx| it.remove_committed(FOURTH, false, cx))
+                .expect("it runs")
+                == Ok(Some(Ok(())))
         },
-        |engine, id, now, _| {
+        |engine, id, now, out| {
             let purge = PurgeRequest { filter: SubjectFilter::All, below: FOURTH, keep: 0 };
-            engine.purge_committed(id, purge, now).is_ok()
+            engine
+                .with_stream(id, now, out, |it, cx| it.purge_committed(purge, cx))
+                .expect("it runs")
+                .is_ok()
         },
-        |engine, id, now, _| {
+        |engine, id, now, out| {
             let state =
                 ReplicatedState { first: FOURTH, last: FOURTH.next(), ..Default::default() };
-            engine.follow_snapshot(id, &state, now) == Some(Ok(()))
+            engine
+                .with_stream(id, now, out, |it, cx| it.follow_snapshot(&state, cx))
+                .expect("it runs")
+                == Some(Ok(()))
         },
     ];
     for (number, change) in changes.into_iter().enumerate() {
@@ -310,9 +336,12 @@ fn a_replica_applies_removals_without_syncing_outside_jobs() {
         watched.bench.create("S", r#","max_msgs":3"#);
         (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
         let Bench { engine, world, now, .. } = &mut watched.bench;
-        let id = engine.stream_id("$G", "S").expect("the stream");
-        engine.replicate_stream(id, *now, world).expect("synced");
-        engine.lead_stream(id, true, *now, world);
+        let id = engine.hosted("$G", "S").expect("the stream");
+        engine
+            .with_stream(id, *now, world, StreamEntry::replicate_stream)
+            .expect("it runs")
+            .expect("synced");
+        engine.with_stream(id, *now, world, |it, cx| it.lead_stream(true, cx)).expect("it runs");
         let work = watched.under_lock(|watched| {
             let is_applied = (0..2).any(|_| {
                 watched.settle();
@@ -322,7 +351,7 @@ fn a_replica_applies_removals_without_syncing_outside_jobs() {
             assert!(is_applied, "change {number}");
         });
         assert_eq!(work.syncs, 0, "change {number}");
-        let state = watched.bench.engine.state_of_stream(id).expect("the stream");
+        let state = watched.bench.engine.stream(id).map(|it| it.state()).expect("the stream");
         assert_eq!(state.messages, 2, "change {number}");
     }
 }
@@ -697,7 +726,7 @@ fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
     watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
     watched.bench.world.listeners.push("answer".to_owned());
     watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
-    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
     let last = |watched: &Watched| watched.bench.engine.stream(id).map(|s| s.last_sequence());
     let (before, mut tasks) = (last(&watched), 0);
     while last(&watched) == before {
@@ -718,7 +747,7 @@ fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
 #[test]
 fn a_get_of_one_block_does_not_wait_for_long_tasks() {
     let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
-    (0..4).for_each(|_| watched.bench.engine.spawn_free("$G", ()));
+    (0..4).for_each(|_| watched.bench.engine.jobs.spawn_free("$G", ()));
     assert_eq!(watched.bench.start_commit().len(), 2);
     watched.ask("DIRECT.GET.S", r#"{"seq":1,"next_by_subj":"*.7"}"#);
     watched.settle();
@@ -746,7 +775,7 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
     });
     watched.bench.world.listeners.push("answer".to_owned());
     watched.bench.after(60);
-    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
     watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
     // The consumer searches from the first block on, and the replica's entries need one block each from the last on.
     let mut entries = (0..BLOCKS).rev().map(|n| StreamSequence::new(n * IN_BLOCK + 5)).peekable();
@@ -757,7 +786,13 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
         let borrower = if engine.can_apply(id) { 'r' } else { 'c' };
         while engine.can_apply(id)
             && entries
-                .next_if(|n| !engine.awaits_prefetch(id, Access::Read(*n), *now, world))
+                .next_if(|n| {
+                    !engine
+                        .with_stream(id, *now, world, |it, cx| {
+                            it.awaits_prefetch(Access::Read(*n), cx)
+                        })
+                        .expect("it runs")
+                })
                 .is_some()
         {}
         if !engine.can_apply(id) {
@@ -778,7 +813,7 @@ fn messages_expire_while_one_get_after_the_other_needs_a_task() {
         let body = format!(r#"{{"seq":{},"next_by_subj":"*.0"}}"#, block * IN_BLOCK + 5);
         watched.ask("DIRECT.GET.S", &body);
     }
-    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
     watched.bench.now = watched.bench.now.saturating_add(Duration::from_secs(110));
     while watched.bench.engine.stream(id).is_some_and(|s| s.state().messages > STORED as u64) {
         let Bench { engine, world, now, .. } = &mut watched.bench;
@@ -826,7 +861,7 @@ fn a_refused_replica_has_the_store_before_the_next_reader() {
     });
     watched.bench.world.listeners.push("answer".to_owned());
     watched.bench.after(60);
-    let id = watched.bench.engine.stream_id("$G", "S").expect("the stream");
+    let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
     watched.ask("CONSUMER.MSG.NEXT.S.a", "1");
     watched.ask("CONSUMER.MSG.NEXT.S.b", "1");
     while watched.bench.engine.can_apply(id) {
@@ -837,7 +872,12 @@ fn a_refused_replica_has_the_store_before_the_next_reader() {
     let entry = Access::Read(StreamSequence::new(3 * IN_BLOCK + 5));
     world.is_turn_over = true;
     engine.work(*now, world);
-    assert!(engine.awaits_prefetch(id, entry, *now, world) && engine.can_apply(id));
+    assert!(
+        engine
+            .with_stream(id, *now, world, |it, cx| it.awaits_prefetch(entry, cx))
+            .expect("it runs")
+            && engine.can_apply(id)
+    );
     world.is_turn_over = false;
     engine.work(*now, world);
     assert!(engine.can_apply(id), "a reader has the store again");
@@ -862,7 +902,7 @@ impl Watched {
             payload: Bytes::from_static(b"x"),
         };
         let Bench { engine, world, now, .. } = &mut self.bench;
-        let target = Target::Publish(engine.stream_id("$G", "S").expect("the stream"));
+        let target = Target::Publish(engine.hosted("$G", "S").expect("the stream"));
         engine.received_traced(target, message, trace, *now, world);
         receiver
     }

@@ -203,7 +203,7 @@ fn streams_that_several_threads_open_come_back() {
         asks_elsewhere: false,
         owns_cluster_traffic: false,
     };
-    engine.add_account(facts, bench.now, &mut world).expect("the server has room");
+    engine.set_account(facts, bench.now, &mut world).expect("the server has room");
     assert!(world.log.iter().all(|line| !line.contains("rror")), "{:?}", world.log);
     let mut bench = Bench { engine, world, ..bench };
     bench.settle();

@@ -11,7 +11,7 @@ impl Bench {
     fn assets(&self) -> BTreeMap<String, Vec<String>> {
         let streams = self.engine.streams.values();
         streams
-            .map(|entry| (entry.name.clone(), entry.consumer_ids.keys().cloned().collect()))
+            .map(|entry| (entry.name.clone(), entry.consumers.by_name().keys().cloned().collect()))
             .collect()
     }
 
@@ -22,7 +22,7 @@ impl Bench {
         for entry in
             self.engine.streams.values().flat_map(|stream_entry| stream_entry.consumers.values())
         {
-            assert!(self.engine.streams.get(&entry.stream).is_some());
+            assert!(self.engine.streams.get(entry.id).is_some());
         }
     }
 }

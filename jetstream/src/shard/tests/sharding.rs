@@ -71,7 +71,7 @@ impl Server {
 
     fn set_account(&mut self, facts: &AccountSpec) -> bool {
         let (first, _) = &mut self.shards[0];
-        let is_admitted = first.admit_account(facts).is_ok();
+        let is_admitted = first.admit_account(facts, self.now, &mut World::default()).is_ok();
         for (engine, world) in &mut self.shards {
             engine.apply_account(facts.clone(), is_admitted, self.now, world);
         }
@@ -464,7 +464,9 @@ fn snapshots_of_all_shards_count_against_their_account() {
 fn a_shard_that_may_not_write_ends_all_of_them() {
     let mut server = Server::new();
     let (engine, world) = &mut server.shards[1];
-    engine.shut_down(StoreError::Closed, world);
+    engine
+        .context(server.now, world)
+        .store_failed("S", StoreError::PermissionDenied("read-only".to_owned()));
     server.settle();
     for (engine, world) in &server.shards {
         assert!(engine.failed().is_some() && world.subscriptions.is_empty());

@@ -2,7 +2,7 @@
 //! it would in the accounts of a server. Time goes on only when told.
 
 use super::*;
-use crate::shard::Watcher;
+use crate::shard::{StreamEntry, Watcher};
 use std::time::Duration;
 
 /// A message as a client sees it.
@@ -259,7 +259,7 @@ impl TestServer {
                 asks_elsewhere: false,
                 owns_cluster_traffic: false,
             };
-            let added = self.engine.add_account(facts, self.now, &mut self.router);
+            let added = self.engine.set_account(facts, self.now, &mut self.router);
             added.expect("the server has room");
         }
         self.run();
@@ -308,8 +308,8 @@ impl TestServer {
 
     /// Has a stream use up sequences without messages.
     pub fn skip(&mut self, stream: &str, count: u64) {
-        let id = self.engine.stream_id("$G", stream).expect("a stream");
-        let entry = self.engine.streams.get_mut(&id).expect("a stream");
+        let id = self.engine.hosted("$G", stream).expect("a stream");
+        let entry = self.engine.streams.get_mut(id).expect("a stream");
         let next = entry.stream.last_sequence().next();
         entry.stream.store().skip_many(next, count, self.now).expect("they are skipped");
         notice_changes(&mut entry.stream, self.now);
@@ -318,8 +318,8 @@ impl TestServer {
 
     /// Stores a message that came from a source of the stream.
     pub fn store_sourced(&mut self, stream: &str, subject: &str, value: &str) {
-        let id = self.engine.stream_id("$G", stream).expect("a stream");
-        let entry = self.engine.streams.get_mut(&id).expect("a stream");
+        let id = self.engine.hosted("$G", stream).expect("a stream");
+        let entry = self.engine.streams.get_mut(id).expect("a stream");
         let message = crate::stream::Inbound {
             subject: Bytes::copy_from_slice(subject.as_bytes()),
             header: header(&[("Nats-Stream-Source", value)]).into(),
@@ -328,14 +328,16 @@ impl TestServer {
         };
         let stored = entry.stream.publish(message, self.now);
         assert!(matches!(stored, crate::stream::Published::Stored(_)), "{stored:?}");
-        self.engine.mark_dirty(id);
+        self.engine
+            .with_stream(id, self.now, &mut self.router, StreamEntry::mark_dirty)
+            .expect("it runs");
         self.run();
     }
 
     /// Puts empty messages into a stream's store, which is much quicker than publishing them.
     pub fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
-        let id = self.engine.stream_id("$G", stream).expect("a stream");
-        let stream = &mut self.engine.streams.get_mut(&id).expect("a stream").stream;
+        let id = self.engine.hosted("$G", stream).expect("a stream");
+        let stream = &mut self.engine.streams.get_mut(id).expect("a stream").stream;
         for subject in subjects {
             let message =
                 crate::store::NewMessage { subject: subject.as_bytes(), ..Default::default() };

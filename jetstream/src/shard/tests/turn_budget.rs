@@ -167,7 +167,7 @@ fn configurations_of_streams_take_short_turns() {
             "",
             &restore,
         );
-        if bench.engine.stream_id("$G", "S").is_some() {
+        if bench.engine.hosted("$G", "S").is_some() {
             bench.check_costs("DELETE", "$JS.API.STREAM.DELETE.S", "", "");
         }
     }

@@ -1,0 +1,320 @@
+//! An API request on its way to its reply.
+//!
+//! Invariant: every reply leaves through [`Request::reply`], which also counts and audits it.
+
+use crate::api::command::{self, Admission, Body, Command};
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::responses::Response;
+use crate::api::subjects::{Call, StreamCall};
+use crate::headers;
+use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
+use crate::shard::scheduler::dispatch::resume_first;
+use crate::shard::scheduler::store_jobs::{Cost, Moment};
+use crate::shard::scheduler::store_queue::size;
+use crate::shard::{Accounts, ClientId, Incoming, Outgoing, ShardContext, StreamEntry};
+use crate::store::Store;
+use bytes::Bytes;
+use serde::Serialize;
+
+/// The client that sent a request.
+pub trait Requester {
+    /// The client's description in advisories.
+    fn info(&self) -> serde_json::Value;
+}
+
+/// A requester without client info.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NoRequester;
+
+impl Requester for NoRequester {
+    fn info(&self) -> serde_json::Value {
+        serde_json::Value::Null
+    }
+}
+
+/// A client's info, recorded when its message arrived.
+pub(crate) struct RequesterInfo(pub serde_json::Value);
+
+impl Requester for RequesterInfo {
+    fn info(&self) -> serde_json::Value {
+        self.0.clone()
+    }
+}
+
+/// A request that was answered, for counters and the audit advisory.
+pub struct CompletedRequest<'a> {
+    /// The account whose API was used.
+    pub account: &'a str,
+    /// The subject of the request.
+    pub subject: &'a str,
+    /// Its body.
+    pub request: &'a [u8],
+    /// The body of the reply.
+    pub response: &'a [u8],
+    /// Whether the reply is an error.
+    pub is_error: bool,
+    /// The client that sent the request.
+    pub requester: &'a dyn Requester,
+}
+
+/// The body of a successful reply, or the error.
+pub(crate) type ApiResult<T> = Result<T, ApiError>;
+
+/// What a handler returns. `None` means that the reply is sent later.
+pub(crate) type Served = ApiResult<Option<ApiResponse>>;
+
+/// A request's command or error, and a warning for the log.
+pub(super) type Parsed = (ApiResult<Command>, Option<String>);
+
+/// The reply to a request.
+pub(crate) struct ApiResponse {
+    /// The header block; usually empty.
+    pub header: Vec<u8>,
+    pub json: Vec<u8>,
+    /// It counts as an error.
+    pub is_error: bool,
+    /// It is counted and audited.
+    pub is_counted: bool,
+    /// It is sent after half a second.
+    pub is_delayed: bool,
+    /// It is sent once this change is durable.
+    pub awaits: Option<SyncTarget>,
+}
+
+impl ApiResponse {
+    /// A successful reply.
+    pub fn new(json: Vec<u8>) -> ApiResponse {
+        ApiResponse {
+            header: Vec::new(),
+            json,
+            is_error: false,
+            is_counted: true,
+            is_delayed: false,
+            awaits: None,
+        }
+    }
+
+    /// The answer with a header field.
+    pub fn with_field(mut self, name: &str, value: &str) -> ApiResponse {
+        headers::append(&mut self.header, name, value);
+        self
+    }
+}
+
+/// An API request and its context.
+pub(crate) struct Request<'a> {
+    pub account: &'a str,
+    pub subject: &'a str,
+    pub header: &'a [u8],
+    /// The message of which subject and header are parts.
+    pub message: &'a Incoming,
+    pub requester: &'a dyn Requester,
+    pub call: Call<'a>,
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(
+        account: &'a str,
+        subject: &'a str,
+        call: Call<'a>,
+        message: &'a Incoming,
+        requester: &'a dyn Requester,
+    ) -> Request<'a> {
+        Request { account, subject, header: &message.header, message, requester, call }
+    }
+
+    /// The `type` of the reply. A Go server asks for a stream's info in place of a repeated creation.
+    pub fn response_type(&self) -> String {
+        let is_create = matches!(self.call, Call::Stream { call: StreamCall::Info, .. })
+            && headers::value(self.header, headers::RESPONSE_TYPE) == Some(b"create");
+        let create = Call::Stream { stream: "", call: StreamCall::Create };
+        if is_create { create } else { self.call }.response_type()
+    }
+
+    /// A successful reply.
+    pub fn response(&self, body: impl Serialize) -> ApiResponse {
+        ApiResponse::new(Response { kind: self.response_type(), error: None, body }.to_json())
+    }
+
+    /// The reply to a request that is refused.
+    pub fn refusal(&self, error: ApiError) -> ApiResponse {
+        let is_delayed =
+            error.is(ErrorKind::StreamOfflineReason) || error.is(ErrorKind::ConsumerOfflineReason);
+        let json = command::error_response(&self.call, self.response_type(), error);
+        ApiResponse { is_error: true, is_delayed, ..ApiResponse::new(json) }
+    }
+
+    /// The reply to a valid removal that has failed. The reference does not count it as an error.
+    pub fn failure(&self, error: ApiError) -> ApiResponse {
+        ApiResponse { is_error: false, ..self.refusal(error) }
+    }
+
+    pub(super) fn parse(&self, admission: Admission, is_strict: bool) -> Parsed {
+        let mut body = Body::new(&self.message.payload, is_strict);
+        let command = command::parse(&self.call, self.subject, self.header, &mut body, admission);
+        (command, body.warning(self.account, self.subject))
+    }
+
+    /// Fails if the account has lost JetStream while the request waited.
+    pub fn check_enabled(&self, accounts: &Accounts) -> ApiResult<()> {
+        accounts
+            .is_enabled(self.account)
+            .then_some(())
+            .ok_or_else(|| ErrorKind::NotEnabledForAccount.into())
+    }
+
+    /// Sends, delays or holds the reply, if there is one, and counts it. `entry` is the request's stream.
+    pub fn reply(
+        &self,
+        served: Served,
+        entry: Option<&mut StreamEntry>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        let Some(response) = served.unwrap_or_else(|error| Some(self.refusal(error))) else {
+            return;
+        };
+        let Request { account, subject, message, requester, .. } = *self;
+        let ApiResponse { header, json, is_error, .. } = response;
+        let replies_in = cx.settings.replies_in(account);
+        let is_delayed =
+            response.is_delayed && cx.replies.delay(replies_in, &message.reply, &json, cx.now);
+        if !is_delayed && !message.reply.is_empty() {
+            if let Some(awaited) = response.awaits {
+                let held =
+                    PendingReply::new(&self.call, replies_in, message.reply.clone(), json.clone());
+                match entry {
+                    Some(entry) => entry.hold(awaited, held.with_header(header), cx),
+                    None => cx.replies.hold(Some(awaited), held.with_header(header), cx.out),
+                }
+            } else {
+                let plain = Outgoing::plain(&message.reply, &json);
+                cx.out.send(replies_in, ClientId::API, Outgoing { header: &header, ..plain });
+            }
+        }
+        if response.is_counted {
+            let (request, response) = (&message.payload, &json);
+            cx.record_response(&CompletedRequest {
+                account,
+                subject,
+                request,
+                response,
+                is_error,
+                requester,
+            });
+        }
+    }
+
+    /// Runs `work` on a stream's store, and then `finish`: at once if that is [`Cost::Trivial`], and
+    /// otherwise in a job. No other input reaches the stream in between. If the stream is gone by
+    /// then, the request is refused.
+    pub fn on_store<T: Send + 'static>(
+        &self,
+        entry: &mut StreamEntry,
+        cost: Cost,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        cx: &mut ShardContext<'_>,
+        finish: impl FnOnce(&mut StreamEntry, &Request<'_>, T, &mut ShardContext<'_>) -> Served
+        + Send
+        + 'static,
+    ) -> Served {
+        if cost == Cost::Trivial && !entry.is_busy() {
+            let result = work(entry.stream.store());
+            return finish(entry, self, result, cx);
+        }
+        let pending = PendingRequest::new(self);
+        let charge = cx.backlog.charge(pending.bytes());
+        if entry.is_busy() {
+            pending.resume(Some(entry), cx, move |entry, request, cx| {
+                drop(charge);
+                request.on_store(entry, cost, work, cx, finish)
+            });
+            return Ok(None);
+        }
+        let (class, moment) = (cost.class(), Moment::AfterFirstRound);
+        let job = entry.store_job(class, moment, cx.backlog, work, |entry, result, cx| {
+            pending.resume(entry, cx, move |entry, request, cx| {
+                drop(charge);
+                finish(entry, request, result.ok_or(ErrorKind::StreamNotFound)?, cx)
+            });
+        });
+        entry.queue_store_job(job, cx);
+        Ok(None)
+    }
+}
+
+/// The approximate size of a waiting request's client info.
+const REQUESTER_BYTES: usize = 1 << 10;
+
+/// A request that is answered in a later turn.
+pub(crate) struct PendingRequest {
+    pub account: String,
+    pub message: Incoming,
+    pub requester: RequesterInfo,
+}
+
+impl PendingRequest {
+    pub fn new(request: &Request<'_>) -> PendingRequest {
+        PendingRequest {
+            account: request.account.to_owned(),
+            message: request.message.clone(),
+            requester: RequesterInfo(request.requester.info()),
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        size(&self.message) + REQUESTER_BYTES
+    }
+
+    pub fn request(&self) -> Request<'_> {
+        // The subject has been parsed before.
+        let subject = std::str::from_utf8(&self.message.subject).unwrap_or_default();
+        let call = Call::parse(subject).unwrap_or(Call::System);
+        Request::new(&self.account, subject, call, &self.message, &self.requester)
+    }
+
+    /// Replies with an error, or with a body once the removal beside it is durable.
+    pub fn respond(
+        &self,
+        outcome: ApiResult<(impl Serialize, Option<SyncTarget>)>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        let request = self.request();
+        let served =
+            outcome.map(|(body, awaited)| Some(request.response(body).once_durable(awaited)));
+        request.reply(served, None, cx);
+    }
+
+    /// Runs the rest of a handler as soon as the stream is not busy, and replies.
+    pub fn resume(
+        self,
+        entry: Option<&mut StreamEntry>,
+        cx: &mut ShardContext<'_>,
+        rest: impl FnOnce(&mut StreamEntry, &Request<'_>, &mut ShardContext<'_>) -> Served
+        + Send
+        + 'static,
+    ) {
+        resume_first(entry, cx, move |mut entry, cx| {
+            let request = self.request();
+            let served = match &mut entry {
+                Some(entry) => rest(entry, &request, cx),
+                None => {
+                    request.check_enabled(cx.accounts).and(Err(ErrorKind::StreamNotFound.into()))
+                }
+            };
+            request.reply(served, entry, cx);
+        });
+    }
+}
+
+impl ShardContext<'_> {
+    /// Counts a reply and publishes its audit advisory.
+    pub fn record_response(&mut self, replied: &CompletedRequest<'_>) {
+        self.accounts.count_response(replied.account, replied.is_error);
+        self.audit(replied);
+    }
+
+    /// Sends a cluster's reply after half a second, so that a better one from another server arrives first.
+    pub fn reply_later(&mut self, reply: &Bytes, json: Vec<u8>) {
+        self.replies.delay(self.settings.replies_in(""), reply, &json, self.now);
+    }
+}

@@ -1,0 +1,304 @@
+//! The consumers of one stream.
+
+use super::commit::pending_replies::PendingReply;
+use super::replica::consumer::Unsent;
+use super::{ById, ConsumerId, StreamId};
+use crate::api::responses::ClusterInfo;
+use crate::config::ConsumerConfig;
+use crate::consumer::{Consumer, FilterIndex};
+use crate::stream::Demand;
+use crate::types::StreamSequence;
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use thin_vec::ThinVec;
+
+/// A consumer and the engine's state for it.
+pub struct ConsumerEntry {
+    pub(super) id: ConsumerId,
+    pub(super) consumer: Consumer,
+    /// It waits for its turn to deliver, or for a sync of its stream.
+    pub(super) queued: bool,
+    /// API answers that wait for its state to be written.
+    pub(super) responses: ThinVec<PendingReply>,
+    /// The reply to its creation has not been sent, so it delivers nothing yet: the client may not read before it has
+    /// the reply, and messages that are not acknowledged in time are redelivered.
+    pub(super) unannounced: bool,
+    /// What the cluster waits for, or the consumer waits for from the cluster.
+    pub(super) handover: Handover,
+    /// On the leader of a replicated consumer: the proposals, and the output that waits for their commit.
+    pub(super) unsent: Option<Box<Unsent>>,
+    /// What its info shows of the cluster, if there is one.
+    pub(super) cluster: Option<Box<ClusterInfo>>,
+}
+
+/// A consumer's state while a task starts it for the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handover {
+    None,
+    /// A task has created it. It delivers nothing until
+    /// [`StreamEntry::host_consumer`](crate::shard::StreamEntry::host_consumer) has returned it.
+    Created,
+    /// It is elected, and sleeps until a task has found its start.
+    Elected,
+    /// It is a replica whose state is in no log and no file yet, so it must not join its group.
+    Unsaved,
+}
+
+/// The stream of each of a shard's consumers. Acknowledgements and pull requests name only their
+/// consumer.
+pub(crate) type Parents = ById<ConsumerId, StreamId>;
+
+impl ConsumerEntry {
+    pub(crate) fn new(id: ConsumerId, consumer: Consumer, handover: Handover) -> ConsumerEntry {
+        ConsumerEntry {
+            id,
+            consumer,
+            queued: false,
+            responses: ThinVec::new(),
+            unannounced: false,
+            handover,
+            unsent: None,
+            cluster: None,
+        }
+    }
+
+    /// When the consumer was created.
+    pub fn created(&self) -> Timestamp {
+        self.consumer.created().to_timestamp()
+    }
+
+    /// Whether its info must wait for a job that counts its messages.
+    pub fn is_counting(&self) -> bool {
+        self.consumer.wanted_count().is_some()
+    }
+
+    /// Sets what its next infos show of the cluster.
+    pub fn show(&mut self, cluster: ClusterInfo) {
+        self.cluster = Some(Box::new(cluster));
+    }
+}
+
+/// A stream's consumers by id, by name and by filter.
+///
+/// Invariant: all indexes have the same consumers, provided that [`ConsumerSet::reindex`] follows
+/// each change of a configuration.
+pub struct ConsumerSet {
+    /// Boxed: a consumer is large, and a growing map has room for twice as many as there are.
+    by_id: ById<ConsumerId, Box<ConsumerEntry>>,
+    by_name: BTreeMap<String, ConsumerId>,
+    /// Those that serve mirrors and sources.
+    direct: BTreeSet<ConsumerId>,
+    filters: FilterIndex<ConsumerId>,
+    /// Those that may hold deliveries which their filters do not match any more.
+    refiltered: BTreeSet<ConsumerId>,
+    /// The one that last still needed a message which another one had acknowledged. It is checked
+    /// first next time, because consumers mostly follow each other.
+    last_needed_by: ConsumerId,
+}
+
+impl ConsumerSet {
+    pub(crate) fn new() -> ConsumerSet {
+        ConsumerSet {
+            by_id: ById::default(),
+            by_name: BTreeMap::new(),
+            direct: BTreeSet::new(),
+            filters: FilterIndex::new(),
+            refiltered: BTreeSet::new(),
+            last_needed_by: ConsumerId::default(),
+        }
+    }
+
+    pub(crate) fn insert(&mut self, entry: ConsumerEntry) {
+        let (id, config) = (entry.id, entry.consumer.config());
+        self.by_name.insert(entry.consumer.name().to_owned(), id);
+        self.direct.extend(config.direct.then_some(id));
+        self.filters.insert(id, config);
+        self.by_id.insert(id, Box::new(entry));
+    }
+
+    pub(crate) fn remove(&mut self, id: ConsumerId) -> Option<Box<ConsumerEntry>> {
+        let entry = self.by_id.remove(&id)?;
+        self.by_name.remove(entry.consumer.name());
+        self.direct.remove(&id);
+        self.filters.remove(id, entry.consumer.config());
+        Some(entry)
+    }
+
+    /// Follows a consumer's change from the configuration `old`.
+    pub(crate) fn reindex(&mut self, id: ConsumerId, old: &ConsumerConfig) {
+        let Some(entry) = self.by_id.get(&id) else { return };
+        self.filters.remove(id, old);
+        self.filters.insert(id, entry.consumer.config());
+        self.record_refiltered(id);
+    }
+
+    /// Records a consumer that was updated or recovered: its deliveries may not match its filters.
+    pub(crate) fn record_refiltered(&mut self, id: ConsumerId) {
+        if self.get(id).is_some_and(|entry| entry.consumer.holds_deliveries()) {
+            self.refiltered.insert(id);
+        }
+    }
+
+    pub(crate) fn get(&self, id: ConsumerId) -> Option<&ConsumerEntry> {
+        self.by_id.get(&id).map(Box::as_ref)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: ConsumerId) -> Option<&mut ConsumerEntry> {
+        self.by_id.get_mut(&id).map(Box::as_mut)
+    }
+
+    pub(crate) fn id_of(&self, name: &str) -> Option<ConsumerId> {
+        self.by_name.get(name).copied()
+    }
+
+    pub(crate) fn by_name(&self) -> &BTreeMap<String, ConsumerId> {
+        &self.by_name
+    }
+
+    /// In the order of their names.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ConsumerId> {
+        self.by_name.values().copied()
+    }
+
+    pub(crate) fn first(&self) -> Option<ConsumerId> {
+        self.ids().next()
+    }
+
+    pub(crate) fn direct(&self) -> &BTreeSet<ConsumerId> {
+        &self.direct
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// In random order.
+    pub(crate) fn values(&self) -> impl Iterator<Item = &ConsumerEntry> {
+        self.by_id.values().map(Box::as_ref)
+    }
+
+    /// Names and configurations, by name.
+    pub(crate) fn configs(&self) -> impl Iterator<Item = (&str, &ConsumerConfig)> + Clone {
+        self.by_name
+            .iter()
+            .filter_map(|(name, id)| Some((name.as_str(), self.get(*id)?.consumer.config())))
+    }
+
+    /// All except those of mirrors and sources, by name.
+    pub fn public(&self) -> impl Iterator<Item = &Consumer> {
+        let all = self.ids().filter_map(|id| self.get(id));
+        all.map(|entry| &entry.consumer).filter(|consumer| !consumer.config().direct)
+    }
+
+    /// How many those are.
+    pub fn public_count(&self) -> usize {
+        self.len().saturating_sub(self.direct.len())
+    }
+
+    pub(crate) fn has_filter(&self, filter: &str) -> bool {
+        self.filters.has_filter(filter)
+    }
+
+    /// Visits those whose filters match a subject.
+    pub(crate) fn matching(&mut self, subject: &[u8], mut visit: impl FnMut(&mut ConsumerEntry)) {
+        self.filters.matching(subject, |id| {
+            if let Some(entry) = self.by_id.get_mut(&id) {
+                visit(entry);
+            }
+        });
+    }
+
+    /// Visits the others that may hold a delivery with that subject. Returns how many it checked.
+    pub(crate) fn formerly_matching(
+        &mut self,
+        subject: &[u8],
+        mut visit: impl FnMut(&mut ConsumerEntry),
+    ) -> usize {
+        let checked = self.refiltered.len();
+        self.refiltered.retain(|id| {
+            let Some(entry) = self.by_id.get_mut(id) else { return false };
+            if !entry.consumer.takes(subject) {
+                visit(entry);
+            }
+            entry.consumer.holds_deliveries()
+        });
+        checked
+    }
+
+    /// Whether any consumer takes a message, and whether one still needs it.
+    pub(crate) fn demand(&mut self, sequence: StreamSequence, subject: &[u8]) -> Demand {
+        let needs = |id| self.by_id.get(&id).is_some_and(|it| it.consumer.needs(sequence, subject));
+        if needs(self.last_needed_by) {
+            return Demand { is_taken: true, is_needed: true };
+        }
+        let mut demand = Demand::default();
+        self.filters.matching(subject, |id| {
+            demand.is_taken = true;
+            if needs(id) {
+                (demand.is_needed, self.last_needed_by) = (true, id);
+            }
+        });
+        demand
+    }
+
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
+        self.by_id.values_mut().for_each(|entry| entry.consumer.clock_stepped(step));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{StorageType, StreamConfig};
+    use crate::consumer::store::ConsumerStore;
+    use crate::consumer::{AckFormat, AlwaysInterested, ConsumerContext, NewConsumer, Turn};
+    use crate::store::memory::MemoryStore;
+
+    /// A consumer whose filter is its name.
+    fn entry(id: u64, name: &str, direct: bool) -> ConsumerEntry {
+        let stream =
+            StreamConfig { name: "S".into(), storage: StorageType::Memory, ..Default::default() };
+        let (store, now) = (&mut MemoryStore::new(stream).expect("a store"), Timestamp::ZERO);
+        let config = ConsumerConfig { filter_subject: name.into(), direct, ..Default::default() };
+        let context = ConsumerContext {
+            account: "A".into(),
+            domain: None,
+            ack_format: AckFormat::V1,
+            max_payload: 1 << 20,
+            durable: false,
+        };
+        let new = NewConsumer {
+            name: name.into(),
+            created: now.to_date_time(),
+            store: ConsumerStore::in_memory(name, config).expect("a store"),
+            context: context.into(),
+            seed: 0,
+            active: false,
+            recovering: false,
+            asleep: false,
+            stream_is_replicated: false,
+        };
+        let mut turn =
+            Turn { store, interest: &AlwaysInterested, visible: StreamSequence::ZERO, now };
+        let consumer = Consumer::new(&mut turn, new).expect("a consumer");
+        ConsumerEntry::new(ConsumerId::new(id), consumer, Handover::None)
+    }
+
+    #[test]
+    fn a_consumer_enters_and_leaves_all_indexes() {
+        let (mut set, first) = (ConsumerSet::new(), StreamSequence::new(1));
+        set.insert(entry(1, "b", false));
+        set.insert(entry(2, "a", true));
+        assert!(set.ids().map(ConsumerId::get).eq([2, 1]));
+        assert!(set.public().map(Consumer::name).eq(["b"]));
+        assert!(set.demand(first, b"a").is_needed);
+        set.remove(ConsumerId::new(2));
+        assert!(!set.demand(first, b"a").is_taken && !set.has_filter("a"));
+        assert_eq!((set.id_of("a"), set.public_count()), (None, 1));
+    }
+}

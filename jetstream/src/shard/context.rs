@@ -1,0 +1,96 @@
+//! What the work on one stream may use of its shard.
+
+use super::api::overload::Requests;
+use super::backup::snapshot::Snapshots;
+use super::catalog::Catalog;
+use super::commit::group_commit::GroupCommit;
+use super::commit::pending_replies::PendingReplies;
+use super::consumer_set::Parents;
+use super::ids::IdSource;
+use super::scheduler::job::JobClass;
+use super::scheduler::job_queue::JobQueue;
+use super::scheduler::run_queue::RunQueue;
+use super::scheduler::store_queue::Backlog;
+use super::timers::Schedule;
+use super::{Accounts, ClusterOutbox, Files, GroupId, Host, Level, Settings, ShardEvent, ShardId};
+use crate::store::error::StoreError;
+use crate::util::random::Random;
+use crate::util::time::Timestamp;
+
+/// The services of a shard, during one call from its driver.
+///
+/// Invariant: it leads to no stream. So the work on a stream cannot change another one, or remove
+/// its own. What needs the whole shard is queued as a job or a step.
+pub struct ShardContext<'a> {
+    pub(super) now: Timestamp,
+    pub(super) out: &'a mut dyn Host,
+    pub(super) shard: ShardId,
+    pub(super) settings: &'a Settings,
+    pub(super) catalog: &'a Catalog,
+    pub(super) files: &'a Files,
+    pub(super) accounts: &'a Accounts,
+    pub(super) requests: &'a Requests,
+    pub(super) backlog: &'a Backlog,
+    pub(super) parents: &'a mut Parents,
+    pub(super) random: &'a mut Random,
+    pub(super) ids: &'a mut IdSource,
+    pub(super) jobs: &'a mut JobQueue,
+    pub(super) ready: &'a mut RunQueue,
+    pub(super) schedule: &'a mut Schedule,
+    pub(super) commits: &'a mut GroupCommit,
+    pub(super) replies: &'a mut PendingReplies,
+    pub(super) snapshots: &'a mut Snapshots,
+    pub(super) for_cluster: &'a mut ClusterOutbox,
+}
+
+impl ShardContext<'_> {
+    /// Queues a job that waits for the disk, and whose end nothing waits for.
+    pub fn spawn_write(&mut self, write: impl FnOnce() + Send + 'static) {
+        self.jobs.spawn(JobClass::Short, "", write, |_, (), _, _| {});
+    }
+
+    /// Sets whether the unreplicated file streams of all shards refuse messages, because the disk
+    /// space that is left is reserved. Reports a change.
+    pub fn set_disk_full(&mut self, is_full: bool) {
+        if self.catalog.usage.is_disk_full.swap(is_full, std::sync::atomic::Ordering::Relaxed)
+            == is_full
+        {
+            return;
+        }
+        if is_full {
+            self.out
+                .log(Level::Error, "JetStream is out of disk space: purge streams or add space");
+            self.advise_out_of_space("");
+        } else {
+            self.out.log(Level::Info, "JetStream has disk space again");
+        }
+    }
+
+    /// Handles a failed store. Other stores keep running, and deletions free space. JetStream stops
+    /// entirely only if it may not write at all.
+    pub(super) fn store_failed(&mut self, stream: &str, error: StoreError) {
+        self.out.log(
+            Level::Error,
+            &format!("JetStream failed to store messages of '{stream}': {error}"),
+        );
+        match error {
+            StoreError::NoSpace(_) => self.advise_out_of_space(stream),
+            StoreError::PermissionDenied(_) => {
+                self.ready.push_call(move |shard, now, out| shard.shut_down(&error, now, out))
+            }
+            _ => {}
+        }
+    }
+
+    /// Starts a task that encodes a snapshot; [`ShardEvent::Encoded`] follows with `mark`.
+    pub fn spawn_encode(
+        &mut self,
+        account: String,
+        mark: GroupId,
+        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
+    ) {
+        self.jobs.spawn(JobClass::Long, &account, encode, move |shard, encoded, _, _| {
+            shard.for_cluster.push(ShardEvent::Encoded(mark, encoded));
+        });
+    }
+}

@@ -1,0 +1,327 @@
+//! The calls of a shard's driver: each finds the owner of a message, timer, step or job.
+
+use super::backup::restore::Restoring;
+use super::backup::snapshot::Snapshot;
+use super::scheduler::job::Outcome;
+use super::scheduler::run_queue::Runnable;
+use super::scheduler::store_queue::{Input, Phase};
+use super::timers::Asset;
+use super::{
+    Host, Incoming, Job, Level, Requester, Shard, ShardMessage, StreamEntry, Target, Trace, Watcher,
+};
+use crate::store::error::StoreError;
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
+
+/// The most due streams and consumers that one call handles. Thousands of streams may be due at
+/// once, and writing a stream's index waits for the disk.
+const MAX_DUE: usize = 16;
+
+impl Shard {
+    /// Handles a message that arrived on a subscription.
+    pub fn received(
+        &mut self,
+        target: Target,
+        account: &str,
+        message: Incoming,
+        requester: &dyn Requester,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        self.debug_check();
+        if self.failed.is_some() {
+            return;
+        }
+        let input = |message| Input::message(target, account, message, requester);
+        if target == Target::Api
+            && let Some(name) = self.backlog.blocked_name(account, &message.subject)
+        {
+            return self.backlog.push_by_name(name, self.backlog.admit(input(message)));
+        }
+        match self.queued_stream(target, account, &message.subject) {
+            Some(id) => {
+                _ = self.with_stream(id, now, out, |it, cx| it.queue_last(input(message), cx))
+            }
+            None => self.receive(target, account, message, requester, now, out),
+        }
+    }
+
+    /// Handles a message that need not wait.
+    pub(super) fn receive(
+        &mut self,
+        target: Target,
+        account: &str,
+        message: Incoming,
+        requester: &dyn Requester,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        match (target, target.asset()) {
+            (_, Some(id)) => {
+                _ = self.with_stream(id, now, out, |it, cx| it.receive(target, message, cx))
+            }
+            (Target::Api, _) => self.api(account, &message, requester, now, out),
+            (Target::SnapshotAck(id), _) => {
+                self.context(now, out).with_snapshot(id, Snapshot::acknowledged)
+            }
+            (Target::Restore(id), _) => {
+                _ = self.with_restore(id, now, out, |it, cx| it.receive_chunk(&message, cx))
+            }
+            // The cluster layer around this shard handles the others.
+            _ => {}
+        }
+    }
+
+    /// Like [`Shard::received`], for a traced message. Only streams handle those.
+    pub fn received_traced(
+        &mut self,
+        target: Target,
+        message: Incoming,
+        trace: Box<Trace>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        self.debug_check();
+        if let (Target::Publish(id), None) = (target, &self.failed) {
+            self.with_stream(id, now, out, |it, cx| it.receive_traced(message, trace, cx));
+        }
+    }
+
+    /// The interest in the deliver subject of a consumer or a snapshot may have changed.
+    pub fn interest_changed(
+        &mut self,
+        watcher: Watcher,
+        active: bool,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        match watcher {
+            Watcher::Consumer(id) => {
+                _ = self.with_stream(id, now, out, |it, cx| it.interest_changed(id, active, cx))
+            }
+            Watcher::Snapshot(id) => {
+                self.context(now, out).with_snapshot(id, |it, cx| it.interest_changed(active, cx))
+            }
+        }
+    }
+
+    /// The messages that follow were all taken from the inbox at `taken`, and count together against
+    /// the queue limits however many turns they take. `None` ends that.
+    pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
+        self.requests.set_backlog(taken);
+    }
+
+    /// Takes the messages for other shards, with the numbers of their receivers.
+    pub fn take_shard_messages(&mut self) -> Vec<(usize, ShardMessage)> {
+        self.exchange.take_outbox()
+    }
+
+    /// Handles a message of another shard.
+    pub fn shard_message(&mut self, message: ShardMessage, now: Timestamp, out: &mut dyn Host) {
+        self.debug_check();
+        self.exchange.received(message);
+        self.run_exchange(now, out);
+    }
+
+    /// Does what the exchange has for this shard.
+    pub(super) fn run_exchange(&mut self, now: Timestamp, out: &mut dyn Host) {
+        while let Some(call) = self.exchange.poll() {
+            call(self, now, out);
+        }
+    }
+
+    /// Whether [`Shard::work`] has something to do.
+    pub fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Gives the work that is queued a turn each. To be called while [`Shard::has_work`].
+    pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
+        self.debug_check();
+        for served in 0..self.ready.len() {
+            if served > 0 && out.is_turn_over() {
+                return;
+            }
+            match self.ready.pop() {
+                None => return,
+                Some(Runnable::Consumer(id)) => {
+                    self.with_stream(id, now, out, |it, cx| it.run_consumer(id, cx));
+                }
+                Some(Runnable::Snapshot(id)) => {
+                    self.context(now, out).with_snapshot(id, Snapshot::step)
+                }
+                Some(Runnable::DirectGet(id, get)) => {
+                    self.with_stream(id, now, out, |it, cx| it.resume_direct(*get, cx));
+                }
+                Some(Runnable::Step(next)) => self.run_step(next, now, out),
+                Some(Runnable::Stream(id))
+                    if self.entry(id).is_none_or(|it| it.store_queue.is_none()) => {}
+                Some(Runnable::Stream(id)) => {
+                    self.run_stream(id, now, out);
+                    if self.entry_mut(id).is_some_and(StreamEntry::yields_to_replica) {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// When [`Shard::tick`] has something to do.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        let (delayed, drops) = (self.replies.deadline(), self.requests.deadline());
+        [self.schedule.next(), self.commits.deadline(), delayed, drops].into_iter().flatten().min()
+    }
+
+    /// Runs a bounded number of due timers; the rest stay due.
+    pub fn tick(&mut self, now: Timestamp, out: &mut dyn Host) {
+        self.debug_check();
+        for id in self.commits.take_late(now) {
+            self.with_stream(id, now, out, StreamEntry::sync_late);
+        }
+        self.replies.send_delayed(now, out);
+        for dropped in self.requests.take_dropped() {
+            self.context(now, out).advise_dropped(dropped);
+        }
+        // Collect first, so that deadlines armed during this call wait for the next one.
+        let due: Vec<_> =
+            std::iter::from_fn(|| self.schedule.take_due(now)).take(MAX_DUE).collect();
+        for (served, (deadline, asset)) in due.into_iter().enumerate() {
+            match asset {
+                _ if served > 0 && out.is_turn_over() => self.schedule.arm(asset, Some(deadline)),
+                Asset::Stream(id) => _ = self.with_stream(id, now, out, StreamEntry::tick_stream),
+                Asset::Snapshot(id) => self.context(now, out).with_snapshot(id, Snapshot::tick),
+                Asset::Restore(id) => _ = self.with_restore(id, now, out, Restoring::tick),
+                Asset::Consumer(id) => {
+                    self.with_stream(id, now, out, |entry, cx| match entry.busy_queue() {
+                        Some(queue) => queue.record_due(id),
+                        None => entry.tick_consumer(id, cx),
+                    });
+                }
+            }
+        }
+    }
+
+    /// Shifts all timers after a step of the wall clock. Call it before giving the shard the new time.
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        self.streams.clock_stepped(step);
+        self.snapshots.clock_stepped(step);
+        self.restores.clock_stepped(step);
+        self.schedule.clock_stepped(step);
+        self.requests.clock_stepped(step);
+        self.commits.clock_stepped(step);
+        self.replies.clock_stepped(step);
+    }
+
+    /// Starts making stored data durable. Replies that need not wait for the disk are sent at once.
+    pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
+        self.debug_check();
+        let (vacated, hurried, dirty) = self.commits.take();
+        for (dir, vacated) in vacated {
+            self.context(now, out).sync_vacated(dir, vacated);
+        }
+        for id in hurried {
+            self.with_stream(id, now, out, |it, cx| it.write_consumer(id, cx));
+        }
+        for id in dirty {
+            self.with_stream(id, now, out, StreamEntry::start_commit);
+        }
+    }
+
+    /// Makes stored data durable, and sends the replies that waited for it.
+    pub fn commit(&mut self, now: Timestamp, out: &mut dyn Host) {
+        self.start_commit(now, out);
+        while let jobs = std::iter::from_fn(|| self.next_job()).collect::<Vec<_>>()
+            && !jobs.is_empty()
+        {
+            self.files.parallel_for()(jobs.len(), &|at| jobs[at].run());
+            jobs.iter().for_each(|job| self.finish(job, now, out));
+            self.start_commit(now, out);
+        }
+    }
+
+    /// Whether [`Shard::start_commit`] has something to do.
+    pub fn has_uncommitted(&self) -> bool {
+        !self.commits.is_empty()
+    }
+
+    /// Whether so many replies wait for the disk that the driver must stop dispatching messages until some are sent: a
+    /// slow disk must hold publishers back, not fill the memory.
+    pub fn is_congested(&self) -> bool {
+        self.replies.is_full() || self.backlog.is_full()
+    }
+
+    /// Whether [`Shard::next_job`] has a job.
+    pub fn has_jobs(&self) -> bool {
+        self.jobs.has_next()
+    }
+
+    /// The next job that no thread has taken yet.
+    pub fn next_job(&mut self) -> Option<Job> {
+        let mut next = self.jobs.pop_urgent();
+        while next.is_none()
+            && let Some((id, due)) = self.jobs.pop_maintenance()
+        {
+            let entry = self.streams.get_mut(id);
+            next = entry.and_then(|it| it.maintenance_job(due, &self.backlog, &mut self.jobs));
+        }
+        next.or_else(|| self.jobs.pop_long())
+    }
+
+    /// Handles the result of a job that has run.
+    pub fn finish(&mut self, job: &Job, now: Timestamp, out: &mut dyn Host) {
+        self.debug_check();
+        self.jobs.finished(job.class());
+        match job.take_outcome() {
+            Some(Outcome::Flushed(id)) => {
+                _ = self.with_stream(id, now, out, |it, cx| it.end_flush(id, cx))
+            }
+            Some(Outcome::Call(done)) => done(self, now, out),
+            None => debug_assert!(false, "a job is finished once, after it has run"),
+        }
+    }
+
+    /// Stops the shard: notifies waiting clients, and closes the stores, in parallel where possible.
+    pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
+        // The effects that were left for later turns include acknowledgements of stored messages.
+        let has_effects = |it: &&StreamEntry| {
+            it.notifications.is_cut_short() && !it.is_leased() && it.phase() == Phase::Running
+        };
+        while let Some(id) = self.streams.values().filter(has_effects).map(StreamEntry::id).min() {
+            self.with_stream(id, now, out, StreamEntry::catch_up);
+            self.commit(now, out);
+        }
+        let mut jobs = Vec::new();
+        for id in self.accounts.stream_ids() {
+            self.with_stream(id, now, out, |it, cx| it.start_stop(&mut jobs, cx));
+        }
+        // The results are checked below.
+        self.files.parallel_for()(jobs.len(), &|at| _ = jobs.get(at).map(|(_, job)| job.run()));
+        for (label, job) in jobs {
+            if let Err(failure) = job.run() {
+                out.log(Level::Warn, &format!("Could not stop {label}: {}", failure.error()));
+            }
+        }
+        self.leave(now, out);
+    }
+
+    /// Stops JetStream on all shards because nothing can be stored. Clients get no responders.
+    pub(super) fn shut_down(&mut self, error: &StoreError, now: Timestamp, out: &mut dyn Host) {
+        for to in 0..self.shard.count {
+            let reason = error.to_string();
+            self.exchange.send(to, |shard, now, out| {
+                shard.failed = Some(reason);
+                shard.leave(now, out);
+            });
+        }
+        self.run_exchange(now, out);
+    }
+
+    /// Ends all subscriptions.
+    fn leave(&mut self, now: Timestamp, out: &mut dyn Host) {
+        for id in self.accounts.stream_ids() {
+            self.with_stream(id, now, out, |it, cx| it.unsubscribe_all(cx));
+        }
+        let transfers = self.snapshots.targets().chain(self.restores.targets());
+        transfers.chain([Target::Api]).for_each(|target| out.unsubscribe_all(target));
+    }
+}
