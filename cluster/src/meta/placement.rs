@@ -407,7 +407,7 @@ mod tests {
         let tags = ["SSD".to_owned()];
         let wanted = Wanted { max_bytes: 1, tags: &tags, ..three(1) };
         let reasons = "no suitable peers for placement, peer offline, exclude tag set, \
-                       insufficient storage, tags not matched ['ssd']";
+                       insufficient storage, tags not matched ['SSD']";
         assert_eq!(servers.place(&wanted), Err(reasons.to_owned()));
         let tags = ["!ssd".to_owned()];
         let wanted = Wanted { max_bytes: 1, tags: &tags, ..three(1) };

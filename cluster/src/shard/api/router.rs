@@ -59,6 +59,8 @@ enum Awaited {
     Applied(Index),
     /// This server leads the stream or consumer, and hears from its quorum.
     Lead(Asset),
+    /// The stream or consumer has a leader.
+    Election(Asset),
     /// The stream that scales down has chosen the peers that stay.
     Peers(Asset),
     /// Other servers have sent the consumers for a backup of the stream.
@@ -492,7 +494,7 @@ impl ClusterState {
         let Some(asset) = asset_of(&call, &request.account) else { return };
         if is_info(&call) && may_wait && self.awaits_leader(&asset, cx) {
             // A restore or a step-down is confirmed before the election, and tools ask for the info at once.
-            return self.wait(request, Awaited::Lead(asset), cx);
+            return self.wait(request, Awaited::Election(asset), cx);
         }
         if may_wait
             && is_read(&call)
@@ -513,7 +515,12 @@ impl ClusterState {
                 Awaited::Applied(index) => {
                     self.groups.raft(self.meta.id).is_none_or(|raft| raft.progress().1 >= *index)
                 }
-                Awaited::Lead(asset) => self.serves_reads(asset, cx),
+                Awaited::Election(asset) if self.has_successor(asset, cx.engine) => {
+                    // When the request came, the successor may still have left it to this server.
+                    relay::publish(&self.settings.system_account, &request.message, cx.out);
+                    continue;
+                }
+                Awaited::Lead(asset) | Awaited::Election(asset) => self.serves_reads(asset, cx),
                 Awaited::Peers(Asset { account, stream, .. }) => {
                     !self.meta.planned().is_choosing_peers(account, stream)
                 }

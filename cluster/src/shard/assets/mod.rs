@@ -94,6 +94,7 @@ pub(crate) struct Replicated {
     /// Another server starts it. A second early candidate would split the votes when the third peer is down.
     prefers_other: bool,
     pub has_had_leader: bool,
+    has_led: bool,
     replies: Vec<Reply>,
     /// Another leader was heard of since the last reply was added. It is expected to send `replies`.
     is_left_to_leader: bool,
@@ -180,6 +181,13 @@ impl ClusterState {
             && !self.is_leaderless_member(asset, cx)
     }
 
+    /// Whether this server has led an asset that another one leads now.
+    pub(crate) fn has_successor(&self, asset: &Asset, engine: &Shard) -> bool {
+        let Some(id) = self.group_of(asset, engine) else { return false };
+        self.control.assets.get(id).is_some_and(|group| group.has_led)
+            && self.groups.raft(id).and_then(Raft::leader).is_some_and(|leader| leader != self.own)
+    }
+
     /// Whether this server has a replica of an asset whose group has no leader with a quorum.
     pub(crate) fn is_leaderless_member(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         let assets = &self.control.assets;
@@ -220,6 +228,7 @@ impl ClusterState {
             prefers_other: preferred
                 .is_some_and(|peer| peer != self.own && self.nodes.is_online(peer)),
             has_had_leader: false,
+            has_led: false,
             replies: Vec::new(),
             is_left_to_leader: false,
         };
@@ -398,7 +407,7 @@ impl ClusterState {
                 }
                 self.advise_leader(id, cx);
             }
-            GroupEvent::Follows => group.leads = None,
+            GroupEvent::Follows => group.has_led |= group.leads.take().is_some(),
             GroupEvent::Leader(Some(leader)) => {
                 group.has_had_leader = true;
                 assets.leaderless.remove(&id);
