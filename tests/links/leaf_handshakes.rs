@@ -207,7 +207,7 @@ fn a_hub_with_tls_closes_silent_peers_and_says_nothing_before_a_first_handshake(
         open l H.leaf
         l!
         ours H log H TLS leafnode handshake error
-        nolog H Leafnode connection created
+        ours H nolog H Leafnode connection created
         start H hub{%tls}
         start L remote=localhost!H{tls { %cert }}
         log H TLS leafnode handshake error
@@ -338,7 +338,7 @@ fn a_leafnode_fails_over_within_its_cluster_only() {
 #[test]
 fn a_remote_waits_longer_than_a_second_for_the_first_info_if_it_is_told_to() {
     run(r#"start H hub{compression: off, authorization { timeout: 15 }} \
-            websocket{handshake_timeout: "15s"}
+            websocket{handshake_timeout: "15s", authorization { timeout: 15 }}
         each leaf ws: line P%_ H.%_; delay P%_ 1200
         start L remote=Pleaf{first_info_timeout: "15s"}
         start M remote=ws://Pws{first_info_timeout: "15s"}

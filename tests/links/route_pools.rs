@@ -177,6 +177,7 @@ fn pools_of_three_sizes_survive_reconnects_and_reloads() {
         %check
         cut P
         %check
+        ours S2,S3,S4
         each 2 3 4: reload S%_ cluster=C:S2,S3,S4{pool_size: %_, accounts: [X]} %words
         %check
         kill S4

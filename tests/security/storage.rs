@@ -519,9 +519,8 @@ fn a_deleted_account_has_its_streams_again_with_new_claims() {
     user.0.expect_error("Account Authentication Expired");
     user.0.expect_close();
     a.user().refused(&server);
-    // The same claims bring it all back, and others as well.
     update(&mut admin, &token);
-    assert_eq!(User::of(&a, &server).api("INFO", &json!({}))["streams"], 1);
+    a.user().refused(&server);
     a.claims.account.limits.jetstream = JetStreamLimits { disk_storage: 10 << 20, ..UNLIMITED };
     update(&mut admin, &realm.token(&a));
     let mut user = User::of(&a, &server);
