@@ -390,7 +390,7 @@ impl Account {
     /// Drops subscriptions, imports and pending responses after a shutdown. They refer back to accounts
     /// and to the server, which would otherwise never be freed.
     pub(crate) fn dissolve(&self) {
-        self.unsubscribe_many(&self.sublist.all());
+        self.unsubscribe_many(&self.sublist().all());
         self.set_stream_imports(Vec::new());
         *self.service_imports.write() = Arc::default();
         *self.shadowed.lock() = Shadowed::default();
