@@ -43,7 +43,8 @@ pub struct Deployment {
     names: AtomicU64,
 }
 
-const MQTT: &str = "mqtt { listen: \"127.0.0.1:-1\" }";
+/// On a busy machine, the default timeout would refuse subscriptions.
+const MQTT: &str = "mqtt { listen: \"127.0.0.1:-1\", js_api_timeout: \"15s\" }";
 
 impl Deployment {
     pub fn start(topology: Topology) -> Deployment {

@@ -45,7 +45,12 @@ fn run(topology: Topology) {
         cases = cases.into_iter().skip(first).step_by(ROUNDS).collect();
     }
     let deployment = Deployment::start(topology);
-    run_cases(&cases, PARALLEL, |case| case(&mut Session::new(&deployment)));
+    run_cases(&cases, PARALLEL, |case| {
+        let mut session = Session::new(&deployment);
+        case(&mut session);
+        // The heartbeats of its groups, if it has any, would slow the later cases down.
+        session.call("STREAM.DELETE.%", serde_json::Value::Null);
+    });
 }
 
 #[test]
