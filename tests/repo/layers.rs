@@ -32,14 +32,14 @@ fn identifier(text: &str) -> &str {
     &text[..end]
 }
 
-/// The lines of code in `text` that name a layer above `layer`. `crate::layers::{…}` would hide the name, so it
+/// The lines of code in `text` that name a layer above `layer`. `crate::{…}` would hide the name, so it
 /// counts too.
 fn upward_lines(text: &str, layer: usize) -> Vec<&str> {
     let points_up = |path: &str| {
         LAYERS.iter().position(|name| *name == identifier(path)).is_none_or(|at| at > layer)
     };
     let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-    code.filter(|line| line.split("crate::layers::").skip(1).any(points_up)).collect()
+    code.filter(|line| line.split("crate::").skip(1).any(points_up)).collect()
 }
 
 #[test]
@@ -83,13 +83,10 @@ fn methods_of_a_type_are_in_the_layer_of_the_type() {
 
 #[test]
 fn a_reference_against_the_direction_is_noticed() {
-    let text = "use crate::layers::base::json;\nuse crate::layers::core::peers;\n// crate::layers::server\n\
-                let a = crate::layers::services::start();\nuse crate::layers::{server::Server};";
+    let text = "use crate::base::json;\nuse crate::core::peers;\n// crate::server\n\
+                let a = crate::services::start();\nuse crate::{server::Server};";
     let found = upward_lines(text, 1);
-    assert_eq!(
-        found,
-        ["let a = crate::layers::services::start();", "use crate::layers::{server::Server};"]
-    );
+    assert_eq!(found, ["let a = crate::services::start();", "use crate::{server::Server};"]);
 }
 
 /// Otherwise links would not learn of the subscription (docs/internals/connections.md).
