@@ -150,9 +150,17 @@ fn the_bytes_of_a_tier_count_once_for_all_replicas() {
             merged(stream(&name(n), replicas, bytes), json!({ "storage": storage }))
         };
         client.create_stream(config(0, 3, -1));
-        let acks = std::iter::repeat_with(|| client.ask(&name(0), &[], &[0; 9_900]).json());
-        let codes: Vec<_> = acks.take(11).map(|ack| error_code(&ack)).collect();
-        assert_eq!(codes, [&[0; 10][..], &[10002]].concat());
+        // Servers report their usage periodically, and the account's info shows the meta leader's view.
+        let leader = cluster.meta_leader();
+        cluster.make_leader(&name(0), leader);
+        let mut publisher = cluster.client(leader);
+        let mut publish = || error_code(&publisher.ask(&name(0), &[], &[0; 9_900]).json());
+        assert_eq!([(); 10].map(|()| publish()), [0; 10]);
+        let bytes =
+            client.wait_for_messages(&name(0), 10)["state"]["bytes"].as_u64().expect("a number");
+        let used = reserved.trim_start_matches("reserved_");
+        client.wait_for("INFO", json!({ "tiers": { "R3": { used: 3 * bytes } } }));
+        assert_eq!(publish(), 10002);
         client.wait_for_messages(&name(0), 10);
         client.api_ok(&format!("STREAM.DELETE.{}", name(0)), Value::Null);
 

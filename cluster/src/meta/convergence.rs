@@ -429,8 +429,9 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Step
         let holds =
             |(_, peers): &&(&str, &[PeerId])| peers.iter().any(|peer| unwanted.contains(peer));
         if consumers.iter().any(|consumer| holds(&consumer)) {
-            // The request prompts the meta leader to move those consumers.
-            return Step::Ask(view.ask(desired));
+            // The request prompts the meta leader to move those consumers. A Go server moves
+            // them only to peers that were reported as members.
+            return Step::Ask(view.ask_for(view.group.peers.clone(), desired));
         }
         let stays = view.group.peers.iter().copied();
         let stays: Vec<PeerId> = stays.filter(|peer| desired.peers.contains(peer)).collect();
