@@ -102,6 +102,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
         info_queue_limit: 0,
         batches: BatchLimits::default(),
         ack_format: AckFormat::V1,
+        api_reply_v2: false,
     };
     let secrets: Secrets = Arc::new(|| Box::new(Zeros));
     let mut engine = Shard::new(settings, disk, secrets, 1);
