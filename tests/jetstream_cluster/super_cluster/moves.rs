@@ -198,10 +198,13 @@ fn replicas_move_off_a_server_and_leave_it_empty() {
 
     // The replacement of a server that is removed comes from the same cluster.
     let gone = *peers.iter().rfind(|n| **n != cluster.meta_leader()).expect("a peer");
+    // An ephemeral consumer ends with its only server, which may be this one.
+    client.api_ok("CONSUMER.DELETE.S.e", Value::Null);
     cluster.stop(gone);
     cluster.wait_until_ready();
     system.api_ok("SERVER.REMOVE", json!({ "peer": format!("S{gone}") }));
     cluster.settled_on("S", |peers| peers == &cluster.running()[..3]);
+    client.create_consumer("S", ephemeral("e"));
     wait_until_only_peers_store(&cluster, 3);
 
     system.api_ok("ACCOUNT.STREAM.MOVE.A.S", json!({ "server": "S0", "tags": ["region:C1"] }));
