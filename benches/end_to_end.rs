@@ -1,5 +1,5 @@
-//! The whole server under the loads of users: one publisher with no, one, ten or a hundred
-//! subscribers, a queue group, request and reply, many subjects, idle connections.
+//! The whole server under the loads that `compare.py` does not have: TLS, permissions, imports,
+//! fan-in and large messages, with the plain loads that they are compared with.
 //!
 //! Starts the release binary (or `NATS_SERVER_BIN`, to measure another server of the same
 //! protocol), drives it over loopback sockets and prints, for each scenario, the rate and the
@@ -13,7 +13,7 @@
 //! cargo bench --bench end_to_end -- subs=1/size=16
 //! ```
 //!
-//! `tls/` and `websocket/` are the same loads over TLS and WebSocket. For other generators, `--write=<directory>` writes the
+//! For other generators, `--write=<directory>` writes the
 //! configurations `plain.conf`, `imports.conf` and `tls.conf` there, the last one with its files:
 //! clients without credentials are let in by all of them.
 
@@ -22,7 +22,6 @@ mod support;
 use eventloop::rustls::crypto::aws_lc_rs::default_provider;
 use eventloop::rustls::pki_types::ServerName;
 use eventloop::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use parser::websocket::{BINARY, Decoder, Event, FINAL, write_frame};
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -31,9 +30,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
-use support::free_address;
-
-type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+use support::{Fallible, cpu_seconds, free_address};
 
 /// How a server is configured.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,7 +41,6 @@ enum Setup {
     /// thousand streams and a thousand services, of which they use none.
     Imports,
     Tls,
-    WebSocket,
 }
 
 /// Streams, and services, that the account of the clients imports.
@@ -89,8 +85,7 @@ impl Setup {
     /// The configuration, whose files are in `dir`.
     fn text(self, dir: &Path) -> String {
         match self {
-            // The port for WebSocket is an argument of its own.
-            Setup::Plain | Setup::WebSocket => String::new(),
+            Setup::Plain => String::new(),
             Setup::Tls => format!(
                 "tls {{ cert_file: {:?}, key_file: {:?}, timeout: 10 }}\n",
                 dir.join("server.pem"),
@@ -136,7 +131,6 @@ struct Server {
     address: SocketAddr,
     /// How clients encrypt, if they do.
     tls: Option<Arc<ClientConfig>>,
-    websocket: bool,
     /// The files of its configuration.
     _dir: tempfile::TempDir,
 }
@@ -146,7 +140,6 @@ struct Server {
 struct Target {
     address: SocketAddr,
     tls: Option<Arc<ClientConfig>>,
-    websocket: bool,
     /// Of the configuration; without one, clients come without credentials.
     user: Option<&'static str>,
 }
@@ -155,19 +148,13 @@ impl Server {
     fn start(setup: Setup) -> Fallible<Server> {
         let binary = std::env::var("NATS_SERVER_BIN")
             .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
-        let mut address = free_address()?;
+        let address = free_address()?;
         let port = address.port().to_string();
-        let websocket = setup == Setup::WebSocket;
         let dir = tempfile::tempdir()?;
         let certificates = Certificates::new()?;
         certificates.write(dir.path())?;
         let config = dir.path().join("server.conf");
-        let mut text = setup.text(dir.path());
-        if websocket {
-            address = free_address()?;
-            text = format!("websocket {{ listen: \"{address}\", no_tls: true }}\n");
-        }
-        std::fs::write(&config, text)?;
+        std::fs::write(&config, setup.text(dir.path()))?;
         let tls = if setup == Setup::Tls { Some(certificates.client()?) } else { None };
         let child = Command::new(binary)
             .args(["-a", "127.0.0.1", "-p", &port, "-c"])
@@ -176,7 +163,7 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
-        let server = Server { child, address, tls, websocket, _dir: dir };
+        let server = Server { child, address, tls, _dir: dir };
         let until = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
             if Instant::now() > until {
@@ -188,27 +175,11 @@ impl Server {
     }
 
     fn target(&self) -> Target {
-        let (tls, websocket) = (self.tls.clone(), self.websocket);
-        Target { address: self.address, tls, websocket, user: None }
+        Target { address: self.address, tls: self.tls.clone(), user: None }
     }
 
     fn target_of(&self, user: &'static str) -> Target {
         Target { user: Some(user), ..self.target() }
-    }
-
-    /// CPU seconds used, and resident KiB.
-    fn usage(&self) -> (f64, u64) {
-        let pid = self.child.id();
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let fields: Vec<&str> =
-            stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().collect();
-        let ticks = |n: usize| fields.get(n).and_then(|v| v.parse::<f64>().ok()).unwrap_or(0.0);
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let resident = status
-            .lines()
-            .find_map(|l| l.strip_prefix("VmRSS:"))
-            .and_then(|v| v.split_ascii_whitespace().next()?.parse().ok());
-        ((ticks(11) + ticks(12)) / 100.0, resident.unwrap_or(0))
     }
 }
 
@@ -224,65 +195,7 @@ trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
 
-/// Messages in frames of WebSocket.
-struct Framed {
-    socket: TcpStream,
-    decoder: Decoder,
-}
-
-impl Framed {
-    fn upgrade(mut socket: TcpStream) -> Fallible<Framed> {
-        socket.write_all(
-            b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n",
-        )?;
-        let mut line = String::new();
-        let mut response = BufReader::with_capacity(1, socket.try_clone()?);
-        while line != "\r\n" {
-            line.clear();
-            response.read_line(&mut line)?;
-        }
-        Ok(Framed { socket, decoder: Decoder::new(false, false) })
-    }
-}
-
-impl Read for Framed {
-    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        loop {
-            let n = self.socket.read(buffer)?;
-            let (mut pos, mut filled) = (0, 0);
-            while let Some(event) = self
-                .decoder
-                .next(&mut buffer[..n], &mut pos, filled)
-                .map_err(std::io::Error::other)?
-            {
-                if let Event::Data { len, .. } = event {
-                    filled += len;
-                }
-            }
-            if filled > 0 || n == 0 {
-                return Ok(filled);
-            }
-        }
-    }
-}
-
-impl Write for Framed {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let mut frame = Vec::with_capacity(bytes.len() + 14);
-        write_frame(&mut frame, FINAL | BINARY, bytes, Some([1, 2, 3, 4]));
-        self.socket.write_all(&frame)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 struct Client {
-    /// The socket beneath.
-    socket: TcpStream,
     stream: Box<dyn Duplex>,
 }
 
@@ -292,18 +205,17 @@ impl Client {
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(Duration::from_secs(60)))?;
         let stream: Box<dyn Duplex> = match &target.tls {
-            None if target.websocket => Box::new(Framed::upgrade(socket.try_clone()?)?),
-            None => Box::new(socket.try_clone()?),
+            None => Box::new(socket),
             Some(config) => {
                 // The INFO comes before the handshake, in one line.
                 let mut info = String::new();
                 BufReader::with_capacity(1, &socket).read_line(&mut info)?;
                 let name = ServerName::try_from("localhost")?;
                 let session = ClientConnection::new(config.clone(), name)?;
-                Box::new(StreamOwned::new(session, socket.try_clone()?))
+                Box::new(StreamOwned::new(session, socket))
             }
         };
-        let mut client = Client { socket, stream };
+        let mut client = Client { stream };
         let credentials =
             target.user.map_or(String::new(), |user| format!(r#","user":"{user}","pass":"x""#));
         client.send(format!(
@@ -351,19 +263,18 @@ impl Client {
 
 fn publish(
     target: &Target,
-    subjects: &[String],
+    subject: &str,
     size: usize,
     messages: usize,
     start: &Barrier,
 ) -> Fallible<()> {
     let mut client = Client::open(target)?;
     let payload = "x".repeat(size);
-    let one: Vec<String> =
-        subjects.iter().map(|s| format!("PUB {s} {size}\r\n{payload}\r\n")).collect();
+    let one = format!("PUB {subject} {size}\r\n{payload}\r\n");
     start.wait();
     let mut out = Vec::with_capacity(80 * 1024);
-    for n in 0..messages {
-        out.extend_from_slice(one[n.wrapping_mul(7919) % one.len()].as_bytes());
+    for _ in 0..messages {
+        out.extend_from_slice(one.as_bytes());
         if out.len() > 64 * 1024 {
             client.send(&out)?;
             out.clear();
@@ -405,7 +316,7 @@ impl Way {
                 client.skip(line * messages)
             }));
         }
-        publish(&self.from, &[self.subject.to_owned()], size, messages, &start)?;
+        publish(&self.from, self.subject, size, messages, &start)?;
         for r in readers {
             r.join().map_err(|_| "a subscriber failed")??;
         }
@@ -449,7 +360,7 @@ fn fan_in(server: &Server, publishers: usize, size: usize, messages: usize) -> F
         let subject = format!("fan.in.{n}");
         expected += messages * (format!("MSG {subject} 1 {size}\r\n").len() + size + 2);
         let (target, start) = (server.target(), start.clone());
-        threads.push(thread::spawn(move || publish(&target, &[subject], size, messages, &start)));
+        threads.push(thread::spawn(move || publish(&target, &subject, size, messages, &start)));
     }
     subscriber.skip(expected)?;
     for t in threads {
@@ -458,78 +369,16 @@ fn fan_in(server: &Server, publishers: usize, size: usize, messages: usize) -> F
     Ok(messages * publishers)
 }
 
-fn request_reply(server: &Server, requests: usize) -> Fallible<usize> {
-    let mut responder = Client::open(&server.target())?;
-    responder.send("SUB bench.service 1\r\n")?;
-    responder.sync()?;
-    let mut requester = Client::open(&server.target())?;
-    requester.send("SUB bench.inbox 1\r\n")?;
-    requester.sync()?;
-    let request = b"PUB bench.service bench.inbox 2\r\nhi\r\n";
-    let delivered = b"MSG bench.service 1 bench.inbox 2\r\nhi\r\n".len();
-    let reply = b"PUB bench.inbox 2\r\nho\r\n";
-    let replied = b"MSG bench.inbox 1 2\r\nho\r\n".len();
-    for _ in 0..requests {
-        requester.send(request)?;
-        responder.skip(delivered)?;
-        responder.send(reply)?;
-        requester.skip(replied)?;
-    }
-    Ok(requests * 2)
-}
-
-fn many_subjects(server: &Server, subscriptions: usize, messages: usize) -> Fallible<usize> {
-    let mut subscriber = Client::open(&server.target())?;
-    let subjects: Vec<String> =
-        (0..subscriptions).map(|n| format!("bench.{}.{}.{n}", n % 100, n / 100 % 100)).collect();
-    for chunk in subjects.chunks(1000) {
-        let lines: String =
-            chunk.iter().enumerate().map(|(n, s)| format!("SUB {s} {s}.{n}\r\n")).collect();
-        subscriber.send(lines)?;
-    }
-    subscriber.sync()?;
-    let stream = subscriber.socket.try_clone()?;
-    thread::spawn(move || {
-        let mut stream = stream;
-        let mut chunk = vec![0; 256 * 1024];
-        while stream.read(&mut chunk).is_ok_and(|n| n > 0) {}
-    });
-    publish(&server.target(), &subjects, 16, messages, &Barrier::new(1))?;
-    Ok(messages)
-}
-
-fn idle(server: &Server, connections: usize) -> Fallible<usize> {
-    let (_, before) = server.usage();
-    let open: Fallible<Vec<Client>> = (0..connections)
-        .map(|n| {
-            let mut c = Client::open(&server.target())?;
-            c.send(format!("SUB bench.idle.{n} 1\r\n"))?;
-            c.sync()?;
-            Ok(c)
-        })
-        .collect();
-    let open = open?;
-    let (_, after) = server.usage();
-    let each = after.saturating_sub(before) as f64 / open.len() as f64;
-    println!("{:<44} {each:>8.2} KiB resident per connection", "");
-    Ok(connections)
-}
-
 type Scenario = (&'static str, Setup, fn(&Server, usize) -> Fallible<usize>);
 
-const SCENARIOS: [Scenario; 25] = [
+const SCENARIOS: &[Scenario] = &[
     ("publish/subs=0/size=16", Setup::Plain, |s, n| flow(s, 0, 16, 200_000 * n)),
-    ("publish/subs=0/size=1024", Setup::Plain, |s, n| flow(s, 0, 1024, 50_000 * n)),
     ("fan_out/subs=1/size=16", Setup::Plain, |s, n| flow(s, 1, 16, 100_000 * n)),
     ("fan_out/subs=1/size=1024", Setup::Plain, |s, n| flow(s, 1, 1024, 25_000 * n)),
     ("fan_out/subs=1/size=524288", Setup::Plain, |s, n| flow(s, 1, 524_288, 50 * n)),
     ("fan_out/subs=10/size=16", Setup::Plain, |s, n| flow(s, 10, 16, 20_000 * n)),
-    ("fan_out/subs=100/size=128", Setup::Plain, |s, n| flow(s, 100, 128, 2_000 * n)),
     ("fan_in/pubs=20/size=1024", Setup::Plain, |s, n| fan_in(s, 20, 1024, 1_000 * n)),
     ("fan_in/pubs=20/size=131072", Setup::Plain, |s, n| fan_in(s, 20, 131_072, 10 * n)),
-    ("request_reply/inflight=1", Setup::Plain, |s, n| request_reply(s, 2_000 * n)),
-    ("scattered_subjects/subs=100000", Setup::Plain, |s, n| many_subjects(s, 100_000, 50_000 * n)),
-    ("idle_connections/conns=500", Setup::Plain, |s, _| idle(s, 500)),
     ("imports/publish/subs=0/size=16", Setup::Imports, |s, n| flow(s, 0, 16, 200_000 * n)),
     ("imports/fan_out/subs=1/size=16", Setup::Imports, |s, n| flow(s, 1, 16, 100_000 * n)),
     ("imports/fan_out/subs=1/size=1024", Setup::Imports, |s, n| flow(s, 1, 1024, 25_000 * n)),
@@ -540,9 +389,6 @@ const SCENARIOS: [Scenario; 25] = [
     ("tls/fan_out/subs=10/size=16", Setup::Tls, |s, n| flow(s, 10, 16, 20_000 * n)),
     ("tls/fan_out/subs=1/size=16", Setup::Tls, |s, n| flow(s, 1, 16, 100_000 * n)),
     ("tls/fan_out/subs=1/size=1024", Setup::Tls, |s, n| flow(s, 1, 1024, 25_000 * n)),
-    ("websocket/fan_out/subs=1/size=16", Setup::WebSocket, |s, n| flow(s, 1, 16, 100_000 * n)),
-    ("websocket/fan_out/subs=1/size=1024", Setup::WebSocket, |s, n| flow(s, 1, 1024, 25_000 * n)),
-    ("websocket/idle_connections/conns=500", Setup::WebSocket, |s, _| idle(s, 500)),
 ];
 
 fn main() -> Fallible<()> {
@@ -555,16 +401,16 @@ fn main() -> Fallible<()> {
     }
     let chosen: Vec<&String> = arguments.iter().filter(|a| !a.starts_with('-')).collect();
     println!("{:<44} {:>14} {:>16}", "scenario", "messages/s", "CPU µs/message");
-    for (name, setup, run) in SCENARIOS {
+    for &(name, setup, run) in SCENARIOS {
         if !chosen.is_empty() && !chosen.iter().any(|part| name.contains(part.as_str())) {
             continue;
         }
         let server = Server::start(setup)?;
-        let (cpu, _) = server.usage();
+        let cpu = cpu_seconds(&server.child);
         let begin = Instant::now();
         let messages = run(&server, if brief { 1 } else { 20 })? as f64;
         let seconds = begin.elapsed().as_secs_f64();
-        let used = server.usage().0 - cpu;
+        let used = cpu_seconds(&server.child) - cpu;
         println!("{name:<44} {:>14.0} {:>16.3}", messages / seconds, used * 1e6 / messages);
     }
     Ok(())

@@ -1,12 +1,12 @@
-//! Two servers and what crosses between them: messages of two sizes and requests over a route, a gateway and a
-//! leafnode connection, interest that reaches a new peer, and the memory of many leafnodes.
+//! Two servers and what `compare.py` does not measure between them: compressed messages, fan-out behind a route,
+//! interest that reaches a new peer, and the memory of many leafnodes.
 //!
 //! Prints the rate, and the CPU time of both servers together per message. `NATS_SERVER_BIN` measures another server
 //! of the same protocol; arguments select scenarios by a part of their name; `--test` runs each of them briefly:
 //!
 //! ```text
-//! cargo bench --bench links -- route/
-//! NATS_SERVER_BIN=/path/to/other cargo bench --bench links -- route/
+//! cargo bench --bench links -- route+
+//! NATS_SERVER_BIN=/path/to/other cargo bench --bench links -- route+
 //! ```
 
 mod support;
@@ -16,9 +16,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
-use support::free_address;
-
-type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+use support::{Fallible, cpu_seconds, free_address, resident_kib};
 
 struct Server {
     child: Child,
@@ -52,21 +50,12 @@ impl Server {
         Ok(server)
     }
 
-    /// CPU seconds used.
     fn cpu(&self) -> f64 {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()));
-        let stat = stat.unwrap_or_default();
-        let fields: Vec<&str> =
-            stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks = |n: usize| fields.get(n).and_then(|v| v.parse::<f64>().ok()).unwrap_or(0.0);
-        (ticks(11) + ticks(12)) / 100.0
+        cpu_seconds(&self.child)
     }
 
     fn resident_kib(&self) -> f64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()));
-        let status = status.unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        line.and_then(|v| v.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
+        resident_kib(&self.child) as f64
     }
 }
 
@@ -88,14 +77,6 @@ fn pair(way: &str) -> Fallible<[Server; 2]> {
             format!("cluster {{ {} }}", cluster(first)),
             format!("cluster {{ {}, routes: [\"nats://{first}\"] }}", cluster(second)),
         ],
-        "gateway" => {
-            let remotes = format!(
-                "gateways: [{{ name: A, url: \"nats://{first}\" }}, {{ name: B, url: \"nats://{second}\" }}]"
-            );
-            [("A", first), ("B", second)].map(|(name, at)| {
-                format!("gateway {{ name: {name}, listen: \"{at}\", {remotes} }}")
-            })
-        }
         _ => [
             format!("leafnodes {{ listen: \"{first}\", compression: {mode} }}"),
             format!(
@@ -232,48 +213,6 @@ fn fan_out(subscriptions: usize, queue: &str, count: usize) -> Fallible<String> 
     ))
 }
 
-/// Requests here, answers there, one at a time.
-fn requests(way: &str, count: usize) -> Fallible<String> {
-    let servers = pair(way)?;
-    let mut responder = Client::open(&servers[1])?;
-    responder.0.write_all(b"SUB ask 2\r\n")?;
-    responder.sync()?;
-    let mut asks = Client::open(&servers[0])?;
-    asks.0.write_all(b"SUB inbox 3\r\n")?;
-    asks.sync()?;
-    reach(&servers[0], "ask")?;
-    reach(&servers[1], "inbox")?;
-    // Interest is old enough for replies to need no way back of their own.
-    thread::sleep(Duration::from_millis(2100));
-    responder.sync()?;
-    asks.sync()?;
-    let answering = thread::spawn(move || -> Fallible<()> {
-        for _ in 0..count {
-            responder.skip("MSG ask 2 inbox 1\r\n?\r\n".len())?;
-            responder.0.write_all(b"PUB inbox 1\r\n!\r\n")?;
-        }
-        Ok(())
-    });
-    let (before, begun) = (cpu(&servers), Instant::now());
-    let mut times = Vec::with_capacity(count);
-    for _ in 0..count {
-        let sent = Instant::now();
-        asks.0.write_all(b"PUB ask inbox 1\r\n?\r\n")?;
-        asks.skip("MSG inbox 3 1\r\n!\r\n".len())?;
-        times.push(sent.elapsed());
-    }
-    let (took, used) = (begun.elapsed().as_secs_f64(), cpu(&servers) - before);
-    answering.join().map_err(|_| "the responder failed")??;
-    times.sort();
-    let p99 = times.get(count * 99 / 100).copied().unwrap_or_default().as_secs_f64() * 1e6;
-    let count = count as f64;
-    Ok(format!(
-        "{:>10.0}/s  {:.1} µs CPU a request, p99 {p99:.0} µs",
-        count / took,
-        used * 1e6 / count
-    ))
-}
-
 /// The longest time that clients of a server wait for a SUB and an UNSUB while `work` runs.
 fn longest_wait(server: &Server, work: impl FnOnce() -> Fallible<()> + Send) -> Fallible<Duration> {
     // Enough of them to have one on each reactor.
@@ -375,13 +314,9 @@ fn main() -> Fallible<()> {
         }
         Ok(())
     };
-    for way in ["route", "gateway", "leafnode"] {
-        run(&format!("{way}/size=16"), &|| messages(way, 16, share(4_000_000)))?;
-        run(&format!("{way}/size=1024"), &|| messages(way, 1024, share(1_000_000)))?;
-        run(&format!("{way}/requests"), &|| requests(way, share(40_000)))?;
-    }
-    run("leafnode+s2_auto/requests", &|| requests("leafnode+s2_auto", share(40_000)))?;
-    for way in ["route+s2_fast", "route+s2_better", "route+s2_best", "leafnode+s2_fast"] {
+    for way in
+        ["route+off", "route+s2_fast", "route+s2_better", "route+s2_best", "leafnode+s2_fast"]
+    {
         run(&format!("{way}/size=1024"), &|| messages(way, 1024, share(400_000)))?;
     }
     run("fan-out/subs=100", &|| fan_out(100, "", share(10_000_000)))?;

@@ -1,12 +1,11 @@
-//! The whole server under clients of MQTT: one publisher with no, one or two subscribers, QoS 0 and 1, and
-//! connections that do nothing, and thousands of sessions that begin at once and come back after a restart.
+//! Fleets of MQTT devices: connections that do nothing, and thousands of sessions that begin at once and come back
+//! after a restart. `compare.py` measures their messages.
 //!
-//! Starts the release binary (or `NATS_SERVER_BIN`) and prints, for each scenario, the rate and the server's CPU
-//! time per message, or the memory per connection. Arguments select scenarios by a part of their name;
-//! `--test` runs each of them briefly. The server has its default settings: it syncs before it acknowledges.
+//! Starts the release binary (or `NATS_SERVER_BIN`) with its default settings. Arguments select scenarios by a part of
+//! their name; `--test` runs each of them briefly.
 //!
 //! ```text
-//! cargo bench --bench mqtt -- qos1/subs=1
+//! cargo bench --bench mqtt -- sessions
 //! ```
 
 mod support;
@@ -17,15 +16,11 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::ops::Range;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Barrier};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
-use support::free_address;
+use support::{Fallible, cpu_seconds, free_address, resident_kib};
 
-type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
-
-/// Messages with QoS 1 that a publisher does not wait for.
-const IN_FLIGHT: usize = 512;
 /// Devices that connect at the same time.
 const MAX_CONNECTING: usize = 100;
 /// File descriptors that the server needs besides those of connections that stay.
@@ -85,22 +80,7 @@ impl Server {
 
     /// CPU seconds used, and resident KiB.
     fn usage(&self) -> (f64, f64) {
-        let read = |name: &str| {
-            let path = format!("/proc/{}/{name}", self.child.id());
-            std::fs::read_to_string(path).unwrap_or_default()
-        };
-        let stat = read("stat");
-        let fields: Vec<f64> = stat
-            .rsplit(')')
-            .next()
-            .map(|rest| rest.split(' ').filter_map(|field| field.parse().ok()).collect())
-            .unwrap_or_default();
-        // Without the process's state, which is no number: user and system time, in hundredths.
-        let ticks = fields.get(10).unwrap_or(&0.0) + fields.get(11).unwrap_or(&0.0);
-        let status = read("status");
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let resident = resident.and_then(|line| line.split_whitespace().next()?.parse().ok());
-        (ticks / 100.0, resident.unwrap_or(0.0))
+        (cpu_seconds(&self.child), resident_kib(&self.child) as f64)
     }
 }
 
@@ -131,72 +111,6 @@ fn connect(address: SocketAddr, id: usize) -> Fallible<TcpStream> {
     let mut response = [0; 4];
     stream.read_exact(&mut response)?;
     if response == [0x20, 2, 0, 0] { Ok(stream) } else { Err("not connected".into()) }
-}
-
-fn subscribe(stream: &mut TcpStream, qos: u8) -> Fallible<()> {
-    stream.write_all(&packet(0x82, &[&[0, 1, 0, 5], b"bench", &[qos]]))?;
-    let mut response = [0; 5];
-    Ok(stream.read_exact(&mut response)?)
-}
-
-/// One publisher, and subscribers that acknowledge what they get.
-fn flow(server: &Server, subs: usize, qos: u8, size: usize, messages: usize) -> Fallible<usize> {
-    let start = Arc::new(Barrier::new(subs + 1));
-    let len = 7 + 2 * usize::from(qos) + size;
-    let len = packet(0, &[&vec![0; len]]).len();
-    let mut readers = Vec::new();
-    for n in 0..subs {
-        let mut stream = connect(server.address, n + 1)?;
-        subscribe(&mut stream, qos)?;
-        let start = start.clone();
-        readers.push(thread::spawn(move || -> Fallible<()> {
-            let (mut buffer, mut filled, mut seen) = (vec![0; 256 * 1024], 0, 0);
-            start.wait();
-            while seen < messages {
-                let n = stream.read(&mut buffer[filled..])?;
-                if n == 0 {
-                    return Err("closed".into());
-                }
-                filled += n;
-                let whole = filled / len;
-                if qos > 0 {
-                    // The packet id stands between topic and payload.
-                    let id = |n: usize| (n + 1) * len - size - 2;
-                    let acks: Vec<u8> = (0..whole)
-                        .flat_map(|n| [0x40, 2, buffer[id(n)], buffer[id(n) + 1]])
-                        .collect();
-                    stream.write_all(&acks)?;
-                }
-                seen += whole;
-                buffer.copy_within(whole * len..filled, 0);
-                filled -= whole * len;
-            }
-            Ok(())
-        }));
-    }
-    let mut stream = connect(server.address, 0)?;
-    let payload = vec![b'x'; size];
-    start.wait();
-    let mut responses = vec![0; 4 * IN_FLIGHT];
-    for first in (0..messages).step_by(IN_FLIGHT) {
-        let count = IN_FLIGHT.min(messages - first);
-        let mut out = Vec::with_capacity(count * (size + 16));
-        for n in 1..=count {
-            let id = (n as u16).to_be_bytes();
-            let id: &[u8] = if qos > 0 { &id } else { &[] };
-            out.extend(packet(0x30 | qos << 1, &[b"\0\x05bench", id, &payload]));
-        }
-        stream.write_all(&out)?;
-        if qos > 0 {
-            stream.read_exact(&mut responses[..4 * count])?;
-        }
-    }
-    stream.write_all(&[0xc0, 0])?;
-    stream.read_exact(&mut responses[..2])?;
-    for reader in readers {
-        reader.join().map_err(|_| "a subscriber failed")??;
-    }
-    Ok(messages * subs.max(1))
 }
 
 /// Connects the devices with these numbers, each with a persistent session and a subscription to a topic of its own.
@@ -306,19 +220,6 @@ fn main() -> Fallible<()> {
     let is_wanted =
         |name: &str| wanted.is_empty() || wanted.iter().any(|part| name.contains(*part));
     for qos in [0, 1] {
-        for (subs, size) in [(0, 16), (1, 16), (1, 1024), (2, 128)] {
-            let name = format!("qos{qos}/subs={subs}/size={size}");
-            if !is_wanted(&name) {
-                continue;
-            }
-            let messages = if brief { 1000 } else { [1_000_000, 100_000][usize::from(qos)] };
-            let server = Server::start()?;
-            let (began, (cpu, _)) = (Instant::now(), server.usage());
-            let delivered = flow(&server, subs, qos, size, messages)? as f64;
-            let (seconds, cpu) = (began.elapsed().as_secs_f64(), server.usage().0 - cpu);
-            let (rate, cpu) = (delivered / seconds, cpu * 1e6 / delivered);
-            println!("{name:<28} {rate:>10.0} messages/s {cpu:>8.2} µs of CPU each");
-        }
         let name = format!("idle/qos{qos}");
         if is_wanted(&name) {
             let (count, rest) = if brief { (10, Duration::ZERO) } else { (10_000, IDLE_FOR) };

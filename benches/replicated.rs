@@ -1,5 +1,5 @@
-//! Streams with three replicas on three servers of one machine: publishing, consuming, a thousand streams, and how
-//! long publishers wait when a leader goes.
+//! Streams with three replicas on three servers of one machine: a thousand of them, and how long publishers wait
+//! when a leader goes. `compare.py` measures publishing and consuming.
 //!
 //! CPU is that of all three servers. `NATS_SERVER_BIN` measures another server of the same protocol, `BENCH_SYNC`
 //! sets its `sync_interval`. Arguments select scenarios by a part of their name; `--test` runs each of them briefly.
@@ -106,15 +106,6 @@ impl Cluster {
         let name = info["cluster"]["leader"].as_str().and_then(|name| name.strip_prefix('n'));
         Ok(name.ok_or("the stream has no leader")?.parse()?)
     }
-
-    /// Runs `work`, and describes its rate and the CPU time of one of its `count` messages.
-    fn measure(&self, count: usize, work: impl FnOnce() -> Fallible<()>) -> Fallible<String> {
-        let (cpu, began) = (self.cpu(), Instant::now());
-        work()?;
-        let rate = count as f64 / began.elapsed().as_secs_f64();
-        let micros = (self.cpu() - cpu) * 1e6 / count as f64;
-        Ok(format!("{rate:.0} a second, {micros:.2} µs of CPU a message"))
-    }
 }
 
 fn until(what: &str, mut holds: impl FnMut() -> bool) -> Fallible<()> {
@@ -145,18 +136,6 @@ fn message(stream: &str) -> (String, String) {
     (format!("{stream}.x"), "x".repeat(PAYLOAD_BYTES))
 }
 
-/// Publishes to `streams` streams in turn, with `window` messages in flight.
-fn publish(streams: usize, window: usize, count: usize) -> Fallible<String> {
-    let cluster = Cluster::start()?;
-    let mut client = cluster.client(cluster.leader()?)?;
-    let name = |number: usize| match number % streams {
-        0 => "S".to_owned(),
-        number => format!("S{number}"),
-    };
-    client.requests(64, (1..streams).map(|number| replicated(&name(number))))?;
-    cluster.measure(count, || client.requests(window, (0..count).map(|at| message(&name(at)))))
-}
-
 /// The median time of a publish that is alone, sent to the leader.
 fn lone_publish(cluster: &Cluster, count: usize) -> Fallible<Duration> {
     let mut client = cluster.client(cluster.leader()?)?;
@@ -168,40 +147,6 @@ fn lone_publish(cluster: &Cluster, count: usize) -> Fallible<Duration> {
     }
     times.sort_unstable();
     Ok(times[count / 2])
-}
-
-fn filled(count: usize) -> Fallible<(Cluster, Client)> {
-    let cluster = Cluster::start()?;
-    let mut client = cluster.client(0)?;
-    client.requests(1024, (0..count).map(|_| message("S")))?;
-    Ok((cluster, client))
-}
-
-/// Pulls batches from a replicated consumer, and acknowledges each message.
-fn fetch(batches: usize) -> Fallible<String> {
-    const BATCH: usize = 500;
-    let (cluster, mut client) = filled(batches * BATCH)?;
-    client.requests(1, [durable("S")].into_iter())?;
-    let next = format!("PUB $JS.API.CONSUMER.MSG.NEXT.S.c inbox 3\r\n{BATCH}\r\n");
-    cluster.measure(batches * BATCH, || {
-        for _ in 0..batches {
-            client.stream.write_all(next.as_bytes())?;
-            client.acknowledge(BATCH)?;
-        }
-        client.flush()
-    })
-}
-
-/// Reads the stream as the ordered consumers of the clients do.
-fn ordered(count: usize) -> Fallible<String> {
-    let (cluster, mut client) = filled(count)?;
-    let mut reader = Client::open(cluster.places[0].clients, "SUB out 1\r\n")?;
-    let config =
-        r#""ack_policy":"none","deliver_subject":"out","num_replicas":1,"mem_storage":true"#;
-    cluster.measure(count, || {
-        client.requests(1, [consumer("S", config)].into_iter())?;
-        (0..count).try_for_each(|_| reader.message().map(drop))
-    })
 }
 
 /// Creates streams with a consumer each, lets them idle, publishes beside them, and restarts all servers.
@@ -280,14 +225,6 @@ fn main() -> Fallible<()> {
         Ok(())
     };
     let share = |count: usize| if brief { count.div_ceil(500) } else { count };
-    run("publish/inflight=1024", &|| publish(1, 1024, share(300_000)))?;
-    if !brief {
-        run("publish/streams=8", &|| publish(8, 1024, 300_000))?;
-        run("publish/streams=1000", &|| publish(1000, 1000, 50_000))?;
-        run("publish/alone", &|| Ok(format!("{:.0?}", lone_publish(&Cluster::start()?, 2000)?)))?;
-    }
-    run("fetch", &|| fetch(share(400)))?;
-    run("ordered", &|| ordered(share(400_000)))?;
     let idle = Duration::from_millis(share(10_000) as u64);
     run("many_streams", &|| many_streams(share(1000), idle, share(1000)))?;
     run("leader/stop", &|| leader_goes("TERM", share(7)))?;

@@ -28,6 +28,20 @@ pub fn free_address() -> Fallible<SocketAddr> {
     Ok(address)
 }
 
+/// The user and system time of a process.
+pub fn cpu_seconds(process: &Child) -> f64 {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id())).unwrap_or_default();
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
+    fields.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
+}
+
+pub fn resident_kib(process: &Child) -> u64 {
+    let path = format!("/proc/{}/status", process.id());
+    let status = std::fs::read_to_string(path).unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    line.and_then(|kib| kib.split_ascii_whitespace().next()?.parse().ok()).unwrap_or(0)
+}
+
 pub struct Server {
     child: Child,
     pub address: SocketAddr,
@@ -76,22 +90,13 @@ impl Server {
             .map_or(Ok(()), |status| Err(format!("the server has ended: {status}").into()))
     }
 
-    /// Processor seconds used.
     pub fn cpu(&self) -> f64 {
-        let path = format!("/proc/{}/stat", self.child.id());
-        let stat = std::fs::read_to_string(path).unwrap_or_default();
-        let fields: Vec<&str> =
-            stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().collect();
-        let ticks = |n: usize| fields.get(n).and_then(|v| v.parse::<f64>().ok()).unwrap_or(0.0);
-        (ticks(11) + ticks(12)) / 100.0
+        cpu_seconds(&self.child)
     }
 
     /// Resident KiB.
     pub fn resident(&self) -> u64 {
-        let path = format!("/proc/{}/status", self.child.id());
-        let status = std::fs::read_to_string(path).unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        line.and_then(|v| v.split_ascii_whitespace().next()?.parse().ok()).unwrap_or(0)
+        resident_kib(&self.child)
     }
 
     /// Sends a signal, named as `kill` names it.

@@ -126,7 +126,7 @@ fn tests_in(file: &Path) -> HashSet<String> {
             is_test = true;
         } else if line.starts_with("#[ignore") {
             ignored = true;
-        } else if let Some(rest) = line.strip_prefix("fn ") {
+        } else if let Some(rest) = line.trim_start_matches("pub ").strip_prefix("fn ") {
             let name: String =
                 rest.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
             if (is_test || bench) && !ignored {

@@ -1,0 +1,192 @@
+//! Scenarios of JetStream. Each creates its streams anew.
+
+use crate::connection::{Connection, Message, new_inbox, write_publish};
+use crate::load::{Arguments, Fallible, Load, payload};
+use crate::transport::TIMEOUT;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+const STREAM: &str = "LOAD0";
+/// The subjects of a stream.
+const KEYS: usize = 100;
+/// The API's errors while a cluster forms: no peers, not available, not the leader.
+const NOT_READY: [u64; 3] = [10005, 10008, 10009];
+
+/// Repeats a request until `accepts` its reply, because a new cluster has no leaders yet.
+fn request(
+    address: &str,
+    subject: &str,
+    (header, body): (&str, &str),
+    accepts: impl Fn(&Message) -> bool,
+) -> Fallible<Message> {
+    let (inbox, began) = (new_inbox(), Instant::now());
+    let mut connection = Connection::subscribed(address, &inbox)?;
+    let sizes = format!("{} {}", header.len(), header.len() + body.len());
+    loop {
+        connection
+            .transport
+            .send(format!("HPUB {subject} {inbox} {sizes}\r\n{header}{body}\r\n"))?;
+        match connection.message_within(Duration::from_secs(2))? {
+            Some(reply) if reply.status() != Some(b"503") && accepts(&reply) => return Ok(reply),
+            reply if began.elapsed() > TIMEOUT => {
+                let reply = reply.map_or("no reply".to_owned(), |reply| reply.to_error());
+                return Err(format!("{subject}: {reply}").into());
+            }
+            _ => std::thread::sleep(Duration::from_millis(50)),
+        }
+    }
+}
+
+/// Calls the API. Returns the reply if it is an error.
+fn call(address: &str, call: &str, body: &str) -> Fallible<Option<String>> {
+    let code = |reply: &Message| {
+        serde_json::from_slice::<Value>(&reply.payload).ok()?["error"]["err_code"].as_u64()
+    };
+    let is_final = |reply: &Message| code(reply).is_none_or(|code| !NOT_READY.contains(&code));
+    let reply = request(address, &format!("$JS.API.{call}"), ("NATS/1.0\r\n\r\n", body), is_final)?;
+    Ok(code(&reply).map(|_| reply.to_error()))
+}
+
+fn create(address: &str, subject: &str, body: &Value) -> Fallible<()> {
+    call(address, subject, &body.to_string())?.map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Waits until `subject` is served: in a cluster the reply to a creation may overtake the interest.
+/// The probe is refused, as a publish for another stream and as a malformed request.
+fn wait_until_served(address: &str, subject: &str) -> Fallible<()> {
+    let probe = ("NATS/1.0\r\nNats-Expected-Stream: none\r\n\r\n", "{");
+    request(address, subject, probe, |_| true).map(drop)
+}
+
+/// The options that all scenarios have.
+struct Streams<'a> {
+    address: &'a str,
+    replicas: usize,
+    storage: String,
+    size: usize,
+    messages: usize,
+}
+
+impl Streams<'_> {
+    fn new(arguments: &Arguments) -> Fallible<Streams<'_>> {
+        Ok(Streams {
+            address: &arguments.address,
+            replicas: arguments.count("replicas", 1)?,
+            storage: arguments.take("storage", "file".to_owned())?,
+            size: arguments.take("size", 128)?,
+            messages: arguments.count("msgs", 200_000)?,
+        })
+    }
+
+    /// Creates a stream, and returns its subjects.
+    fn create(&self, name: &str) -> Fallible<Vec<String>> {
+        // The error says that there is none.
+        call(self.address, &format!("STREAM.DELETE.{name}"), "")?;
+        let config = json!({
+            "name": name, "subjects": [format!("{name}.*")], "storage": self.storage,
+            "num_replicas": self.replicas, "allow_direct": true,
+        });
+        create(self.address, &format!("STREAM.CREATE.{name}"), &config)?;
+        wait_until_served(self.address, &format!("{name}.0"))?;
+        Ok((0..KEYS).map(|key| format!("{name}.{key}")).collect())
+    }
+
+    /// Creates [`STREAM`] with so many messages, and returns its subjects.
+    fn fill(&self, count: usize) -> Fallible<Vec<String>> {
+        let (subjects, (mut publisher, inbox)) = (self.create(STREAM)?, self.requester()?);
+        publisher.requests(&inbox, (count, 1024), &subjects, &payload(self.size))?;
+        Ok(subjects)
+    }
+
+    fn requester(&self) -> Fallible<(Connection, String)> {
+        let inbox = new_inbox();
+        Ok((Connection::subscribed(self.address, &format!("{inbox}.*"))?, inbox))
+    }
+}
+
+pub fn publish(arguments: &Arguments) -> Fallible<Load> {
+    let (streams, window) = (Streams::new(arguments)?, arguments.count("inflight", 1024)?);
+    let (count, publishers) = (arguments.count("streams", 1)?, arguments.count("pubs", 1)?);
+    let each = streams.messages / (count * publishers);
+    let mut load = Load::new(each * count * publishers);
+    for number in 0..count {
+        let subjects = streams.create(&format!("LOAD{number}"))?;
+        for _ in 0..publishers {
+            let (mut publisher, inbox) = streams.requester()?;
+            let (subjects, payload) = (subjects.clone(), payload(streams.size));
+            load.add_timed(move || publisher.requests(&inbox, (each, window), &subjects, &payload));
+        }
+    }
+    Ok(load)
+}
+
+pub fn fetch(arguments: &Arguments) -> Fallible<Load> {
+    let (streams, workers) = (Streams::new(arguments)?, arguments.count("conns", 1)?);
+    let (batch, each) = (arguments.count("batch", 500)?, streams.messages / workers);
+    streams.fill(streams.messages)?;
+    let config =
+        json!({ "durable_name": "c", "ack_policy": "explicit", "max_ack_pending": 20_000 });
+    let body = json!({ "stream_name": STREAM, "config": config });
+    create(streams.address, &format!("CONSUMER.CREATE.{STREAM}.c"), &body)?;
+    let next = format!("$JS.API.CONSUMER.MSG.NEXT.{STREAM}.c");
+    wait_until_served(streams.address, &next)?;
+    let mut load = Load::new(each * workers);
+    for _ in 0..workers {
+        let (mut worker, inbox) = streams.requester()?;
+        let (pull, mut out) = (format!("{next} {inbox}.0"), Vec::new());
+        load.add(move || {
+            for done in (0..each).step_by(batch) {
+                let wanted = batch.min(each - done);
+                write_publish(&mut out, &pull, wanted.to_string().as_bytes());
+                for _ in 0..wanted {
+                    if !worker.has_message() {
+                        worker.transport.send(out.drain(..))?;
+                    }
+                    write_publish(&mut out, delivery(&mut worker)?.reply, b"+ACK");
+                }
+            }
+            worker.transport.send(out)?;
+            worker.flush()
+        });
+    }
+    Ok(load)
+}
+
+/// Reads the stream through a consumer like the clients' ordered ones, without flow control.
+pub fn ordered(arguments: &Arguments) -> Fallible<Load> {
+    let streams = Streams::new(arguments)?;
+    streams.fill(streams.messages)?;
+    let (mut reader, inbox) = streams.requester()?;
+    let (address, count) = (arguments.address.clone(), streams.messages);
+    let mut load = Load::new(count);
+    load.add(move || {
+        let config = json!({
+            "deliver_subject": format!("{inbox}.0"), "ack_policy": "none",
+            "num_replicas": 1, "mem_storage": true,
+        });
+        let body = json!({ "stream_name": STREAM, "config": config });
+        create(&address, &format!("CONSUMER.CREATE.{STREAM}"), &body)?;
+        (0..count).try_for_each(|_| delivery(&mut reader).map(drop))
+    });
+    Ok(load)
+}
+
+/// The get of a key-value bucket.
+pub fn direct_get(arguments: &Arguments) -> Fallible<Load> {
+    let (streams, readers) = (Streams::new(arguments)?, arguments.count("conns", 16)?);
+    let get = |key: &String| format!("$JS.API.DIRECT.GET.{STREAM}.{key}");
+    let gets: Vec<String> = streams.fill(10 * KEYS)?.iter().map(get).collect();
+    wait_until_served(streams.address, &gets[0])?;
+    let each = streams.messages / readers;
+    let mut load = Load::new(each * readers);
+    for _ in 0..readers {
+        let ((mut reader, inbox), gets) = (streams.requester()?, gets.clone());
+        load.add_timed(move || reader.requests(&inbox, (each, 1), &gets, b""));
+    }
+    Ok(load)
+}
+
+fn delivery(connection: &mut Connection) -> Fallible<Message> {
+    let message = connection.message()?;
+    if message.reply.is_empty() { Err(message.to_error().into()) } else { Ok(message) }
+}

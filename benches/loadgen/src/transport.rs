@@ -1,0 +1,128 @@
+//! A buffered socket: bare TCP, or TCP that carries WebSocket frames.
+
+use crate::load::Fallible;
+use parser::websocket::{BINARY, Decoder, Event, FINAL, write_frame};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+/// A server that owes a reply and is silent for so long ends the run.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The size of the writes of publishers.
+pub const CHUNK_BYTES: usize = 64 << 10;
+/// Real clients draw a new one for each frame; the server's work is the same.
+const MASK: [u8; 4] = [0x6c, 0x9a, 0x35, 0xd1];
+
+pub struct Transport {
+    pub socket: TcpStream,
+    websocket: Option<Decoder>,
+    buffer: Vec<u8>,
+    /// `buffer[start..end]` is received, and not consumed yet.
+    start: usize,
+    end: usize,
+}
+
+impl Transport {
+    /// `address` is `HOST:PORT` or `ws://HOST:PORT`.
+    pub fn connect(address: &str) -> Fallible<Transport> {
+        let host = address.strip_prefix("ws://");
+        let mut socket = TcpStream::connect(host.unwrap_or(address))
+            .map_err(|error| format!("{address}: {error}"))?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        if let Some(host) = host {
+            upgrade(&mut socket, host)?;
+        }
+        let websocket = host.map(|_| Decoder::new(false, false));
+        Ok(Transport { socket, websocket, buffer: vec![0; 2048], start: 0, end: 0 })
+    }
+
+    /// Over WebSocket one call is one frame, however many messages it holds.
+    pub fn send(&mut self, bytes: impl AsRef<[u8]>) -> Fallible<()> {
+        self.send_repeated(bytes.as_ref(), 1)
+    }
+
+    /// Sends `one` so many times, in large writes that are encoded once.
+    pub fn flood(&mut self, one: &[u8], count: usize) -> Fallible<()> {
+        let in_chunk = CHUNK_BYTES.div_ceil(one.len());
+        self.send_repeated(&one.repeat(in_chunk), count / in_chunk)?;
+        self.send(one.repeat(count % in_chunk))
+    }
+
+    fn send_repeated(&mut self, bytes: &[u8], times: usize) -> Fallible<()> {
+        let mut frame = Vec::new();
+        if self.websocket.is_some() && !bytes.is_empty() {
+            write_frame(&mut frame, FINAL | BINARY, bytes, Some(MASK));
+        }
+        let bytes = if frame.is_empty() { bytes } else { &frame };
+        Ok((0..times).try_for_each(|_| self.socket.write_all(bytes))?)
+    }
+
+    pub fn received(&self) -> &[u8] {
+        &self.buffer[self.start..self.end]
+    }
+
+    /// Takes so many bytes, and waits for those that have not arrived.
+    pub fn consume(&mut self, bytes: usize) -> Fallible<&[u8]> {
+        while self.received().len() < bytes {
+            self.fill()?;
+        }
+        self.start += bytes;
+        Ok(&self.buffer[self.start - bytes..self.start])
+    }
+
+    /// Waits for input, and drops all of it. Returns its length.
+    pub fn discard(&mut self) -> Fallible<usize> {
+        if self.received().is_empty() {
+            self.fill()?;
+        }
+        let bytes = self.received().len();
+        self.start = self.end;
+        Ok(bytes)
+    }
+
+    /// Reads once. The buffer starts small for idle connections, and grows when reads fill it.
+    pub fn fill(&mut self) -> Fallible<()> {
+        let is_full = self.end == self.buffer.len();
+        if is_full && (self.start == 0 || self.buffer.len() < 4 * CHUNK_BYTES) {
+            self.buffer.resize(self.buffer.len() * 2, 0);
+        }
+        self.buffer.copy_within(self.start..self.end, 0);
+        (self.start, self.end) = (0, self.end - self.start);
+        let free = &mut self.buffer[self.end..];
+        let read = self.socket.read(free)?;
+        if read == 0 {
+            return Err("the server has closed the connection".into());
+        }
+        let Some(decoder) = &mut self.websocket else {
+            self.end += read;
+            return Ok(());
+        };
+        let (mut position, mut data) = (0, 0);
+        while let Some(event) = decoder.next(&mut free[..read], &mut position, data)? {
+            if let Event::Data { len, .. } = event {
+                data += len;
+            }
+        }
+        self.end += data;
+        Ok(())
+    }
+}
+
+fn upgrade(socket: &mut TcpStream, host: &str) -> Fallible<()> {
+    let request = format!(
+        "GET / HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: bG9hZGdlbmxvYWRnZW5sbw==\r\n\r\n"
+    );
+    socket.write_all(request.as_bytes())?;
+    // Byte by byte, because the first frame follows at once.
+    let (mut head, mut byte) = (Vec::new(), [0]);
+    while !head.ends_with(b"\r\n\r\n") {
+        socket.read_exact(&mut byte)?;
+        head.extend(byte);
+    }
+    if !head.starts_with(b"HTTP/1.1 101 ") {
+        return Err(format!("no WebSocket: {}", String::from_utf8_lossy(&head)).into());
+    }
+    Ok(())
+}
