@@ -72,6 +72,10 @@ impl FileStore {
             self.enforce_per_subject_on(message.subject, held)?;
         }
         self.enforce_stream_limits()?;
+        if self.maintenance.displaced && self.records_displacements() {
+            // The message is stored regardless. A later call reports the write error.
+            let _ = self.append_tombstones_of_displaced();
+        }
         self.tidy()?;
         if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
             // The message is stored regardless. A later call reports the write error, at the latest the sync.

@@ -1,6 +1,7 @@
 //! Limits by count and size.
 //!
-//! Removals by limits leave no tombstone: opening the store enforces the limits again.
+//! Removals by limits leave no tombstone: opening the store enforces the limits again. That gives
+//! the same messages only while nothing has made room since, so whatever does writes the tombstones.
 
 use super::FileStore;
 use super::append::HeldBefore;
@@ -9,6 +10,7 @@ use crate::config::DiscardPolicy;
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::limits::Limits;
 use crate::store::{DiscardNewCheck, NewMessage, StoreEffect};
 use crate::types::StreamSequence;
 
@@ -63,6 +65,21 @@ impl FileStore {
             }
         }
         Ok(replacing)
+    }
+
+    /// Whether the stream has more messages or bytes than `limits` allow.
+    pub(super) fn exceeds(&self, limits: Limits) -> bool {
+        let is_over = |held, limit| limit > 0 && held > limit;
+        is_over(self.totals.messages, limits.messages) || is_over(self.totals.bytes, limits.bytes)
+    }
+
+    /// Whether what a message displaces gets its tombstones at once. With limits on both bytes and
+    /// subjects, a message that replaces a larger one makes room, and a replica that recovers would
+    /// keep messages that the others have removed. A replica needs no sync for that, because its
+    /// log has the displacing message. A single stream lets those messages return.
+    pub(super) fn records_displacements(&self) -> bool {
+        let Limits { bytes, per_subject, .. } = Limits::of(&self.config);
+        self.lost.come_back && bytes > 0 && per_subject > 0
     }
 
     /// Enforces the per-subject limit after a message was stored on `subject`.

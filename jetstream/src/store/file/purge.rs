@@ -372,7 +372,6 @@ impl FileStore {
         self.sync_now()?;
         self.drop_index_file()?;
         self.sync_names()?;
-        let before = self.totals;
         let position = self.position_of_cut(seq);
         let timestamp = self.truncated_time(position, seq)?;
         let absent = self.position_of(seq).is_none();
@@ -391,9 +390,7 @@ impl FileStore {
         self.sync_now()?;
         let cut = self.cut_blocks(position, (end, kept_end), Mark { seq, timestamp });
         // Blocks may be gone even if that has failed.
-        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
-        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
-        self.select_first();
+        self.recount_after_truncation();
         let synced = cut.and_then(|()| self.sync_now());
         if !self.subjects.is_empty() {
             self.rebuild_subjects();
@@ -404,12 +401,21 @@ impl FileStore {
         self.tidy()?;
         self.sync_now()?;
         self.dirty = true;
-        let messages = before.messages - self.totals.messages.min(before.messages);
-        let bytes = before.bytes - self.totals.bytes.min(before.bytes);
+        Ok(())
+    }
+
+    /// Takes the totals from the blocks that are left, and reports what has gone. Must follow the removal of blocks
+    /// before anything can fail: a failed store still serves reads.
+    fn recount_after_truncation(&mut self) {
+        let before = self.totals;
+        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
+        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+        self.select_first();
+        let messages = before.messages.saturating_sub(self.totals.messages);
+        let bytes = before.bytes.saturating_sub(self.totals.bytes);
         if messages > 0 {
             self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
         }
-        Ok(())
     }
 
     /// Ends the block at `position` with `last`, and removes all later ones except those from `end` to `kept_end`.
@@ -582,7 +588,6 @@ impl FileStore {
 
     /// Removes everything and forgets the sequences: numbering starts again.
     fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
-        let Totals { messages, bytes, .. } = self.totals;
         self.windows.clear();
         self.doomed.clear();
         self.doomed_unsynced.clear();
@@ -592,6 +597,9 @@ impl FileStore {
             files.push(self.paths.block(block.index));
             files.push(self.paths.block_key(block.index));
         }
+        self.recount_after_truncation();
+        self.subjects.clear();
+        self.expiry.clear();
         // Blocks that were dropped before must not come back either.
         if let Ok(entries) = self.disk.list(&self.paths.msgs) {
             for entry in entries.into_iter().rev() {
@@ -610,8 +618,6 @@ impl FileStore {
         self.names_changed = true;
         self.sync_names()?;
         self.unsynced.clear();
-        self.subjects.clear();
-        self.expiry.clear();
         self.maintenance.forget_all_blocks(0);
         self.totals = Totals::default();
         self.totals.last.timestamp = 0;
@@ -623,9 +629,6 @@ impl FileStore {
         }
         self.sync_now()?;
         self.dirty = true;
-        if messages > 0 {
-            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
-        }
         Ok(())
     }
 

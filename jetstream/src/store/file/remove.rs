@@ -398,26 +398,30 @@ impl FileStore {
             // bring back the files of dropped blocks, whose displaced messages get no tombstones.
             self.sync_now()?;
         }
-        if !std::mem::take(&mut self.maintenance.displaced) {
-            return Ok(());
-        }
-        let mut position = 0;
-        let mut buried = false;
-        while let Some(block) = self.blocks.get_mut(position) {
-            let displaced = std::mem::take(&mut block.displaced);
-            let timestamp = block.last.timestamp;
-            for seq in displaced.iter() {
-                self.append_tombstone(seq, timestamp)?;
-                buried = true;
-            }
-            position += 1;
-        }
-        if buried {
+        if self.append_tombstones_of_displaced()? {
             // Nor may a crash lose these tombstones but keep later writes, which may remove the displacing
             // messages: disks do not guarantee write order.
             self.sync_now()?;
         }
         Ok(())
+    }
+
+    /// Returns whether there were any.
+    pub(super) fn append_tombstones_of_displaced(&mut self) -> StoreResult<bool> {
+        if !std::mem::take(&mut self.maintenance.displaced) {
+            return Ok(false);
+        }
+        let (mut position, mut has_any) = (0, false);
+        while let Some(block) = self.blocks.get_mut(position) {
+            let displaced = std::mem::take(&mut block.displaced);
+            let timestamp = block.last.timestamp;
+            for seq in displaced.iter() {
+                self.append_tombstone(seq, timestamp)?;
+                has_any = true;
+            }
+            position += 1;
+        }
+        Ok(has_any)
     }
 
     /// Drops blocks that hold no live message and no needed tombstone. The next sync unlinks their files.

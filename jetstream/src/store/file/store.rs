@@ -13,6 +13,7 @@ use crate::disk::{DiskJob, hide_dir};
 use crate::store::deletes::DeleteBlock;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
+use crate::store::limits::{Limits, raises_any};
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::{ALLOWANCE, ReadMeter};
 use crate::store::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
@@ -317,8 +318,16 @@ impl Store for FileStore {
         if config.max_msgs_per_subject < -1 {
             config.max_msgs_per_subject = -1;
         }
-        if crate::store::limits::raises_any(&self.config, &config) {
-            // Recovery could not derive these removals from the new limits.
+        let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
+        let lowers_per_subject = max > 0 && (before <= 0 || max < before);
+        if lowers_per_subject && self.exceeds(Limits::of(&config)) {
+            // The stream's limits go first, which is not the order in which recovery enforces them.
+            let first = StreamConfig { max_msgs_per_subject: before, ..config.clone() };
+            self.update_config(first, now)?;
+        }
+        let Limits { messages, bytes, .. } = Limits::of(&self.config);
+        if raises_any(&self.config, &config) || (lowers_per_subject && messages.max(bytes) > 0) {
+            // Recovery could not derive these removals from the new limits: there is room again.
             self.bury_displaced()?;
         }
         let old = std::mem::replace(&mut self.config, config);
@@ -330,10 +339,7 @@ impl Store for FileStore {
         self.sources_unsaved |= old.sources != self.config.sources;
         self.adopt_timers(now)?;
         self.enforce_stream_limits()?;
-        let per_subject = self.config.max_msgs_per_subject;
-        let lowered = per_subject > 0
-            && (old.max_msgs_per_subject <= 0 || per_subject < old.max_msgs_per_subject);
-        if lowered {
+        if lowers_per_subject {
             self.enforce_per_subject_everywhere()?;
         }
         self.expire(now)?;

@@ -59,15 +59,17 @@ struct Updates {
     config: Value,
     /// What all replicas held when they were last seen equal.
     content: BTreeMap<u64, String>,
+    /// A message that replaces a larger one makes room under `max_bytes`.
+    varies_size: bool,
 }
 
 impl Updates {
-    fn start(cluster: &mut TestCluster, storage: &str) -> Updates {
+    fn start(cluster: &mut TestCluster, storage: &str, varies_size: bool) -> Updates {
         let config = json!({
             "name": "LOG", "subjects": ["LOG.>"], "num_replicas": 3, "storage": storage, "max_msgs": 5,
         });
         cluster.add_stream(config.clone());
-        Updates { config, content: BTreeMap::new() }
+        Updates { config, content: BTreeMap::new(), varies_size }
     }
 }
 
@@ -86,7 +88,9 @@ impl Workload for Updates {
             self.content = content;
         }
         if random.below(3) == 0 {
-            cluster.publish(server, &format!("LOG.{}", random.below(KEYS)), "", "", "m");
+            let subject = format!("LOG.{}", random.below(KEYS));
+            let size = if self.varies_size { 1 + random.below(300) } else { 1 };
+            cluster.publish(server, &subject, "", "", &"m".repeat(size as usize));
         }
         if random.below(30) == 0 {
             let size = [2, 7, 30, 1_000][random.below(4) as usize];
@@ -248,7 +252,7 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
     let storage = if faults.spares_memory() { "memory" } else { "file" };
     // One workload for each seed, so that the failure of one hides no other.
     let (stream, mut workload): (&str, Box<dyn Workload>) = match seed % 3 {
-        0 => ("LOG", Box::new(Updates::start(&mut cluster, storage))),
+        0 => ("LOG", Box::new(Updates::start(&mut cluster, storage, seed.is_multiple_of(4)))),
         1 => ("KV", Box::new(Watchers::start(&mut cluster, storage, 1 + random.below(3)))),
         _ => ("QUEUE", Box::new(OrderPerKey::start(&mut cluster, storage, &mut random))),
     };
@@ -282,6 +286,12 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
 #[test]
 fn a_key_list_after_a_catch_up_has_every_key() {
     assert!(run(184, &mut Coverage::new()));
+}
+
+/// A store kept its totals when a reset failed; a killed replica kept what an update had removed.
+#[test]
+fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {
+    assert!(run(2106, &mut Coverage::new()) && run(2361, &mut Coverage::new()));
 }
 
 #[test]

@@ -157,3 +157,43 @@ fn displaced_message_of_a_dropped_block_stays_away_when_its_displacer_is_removed
         );
     }
 }
+
+/// Recovery enforces the limit per subject first, so it once kept what the update had removed.
+#[test]
+fn lowering_two_limits_removes_the_same_messages_after_a_kill() {
+    for (max_msgs, max_bytes) in [(4, -1), (-1, 160)] {
+        for is_one_update in [true, false] {
+            let mut rig = Rig::new();
+            rig.put_many("old", 2);
+            rig.put_many("new", 4);
+            (rig.config.max_msgs, rig.config.max_bytes) = (max_msgs, max_bytes);
+            for per_subject in [-1, 1].into_iter().skip(usize::from(is_one_update)) {
+                rig.config.max_msgs_per_subject = per_subject;
+                let (config, now) = (rig.config.clone(), rig.time());
+                rig.store().update_config(config, now).unwrap();
+            }
+            assert_eq!(rig.sequences(), [6]);
+            rig.kill_after_sync();
+            assert_eq!(rig.sequences(), [6], "{max_msgs}, {max_bytes}, {is_one_update}");
+        }
+    }
+}
+
+#[test]
+fn a_smaller_value_brings_no_displaced_message_back_to_a_killed_replica() {
+    for block_size in [0, 60] {
+        let mut rig = Rig::small(block_size, |config| {
+            (config.max_bytes, config.max_msgs_per_subject) = (200, 1);
+        });
+        rig.store().set_replicated(true);
+        rig.put("old", "replaced");
+        rig.put("old", "displaced");
+        rig.put("key", &"x".repeat(150));
+        rig.put("key", "small");
+        assert_eq!(rig.sequences(), [4]);
+        rig.store().flush().unwrap();
+        rig.close_roughly();
+        rig.open();
+        assert_eq!(rig.sequences(), [4], "blocks of {block_size}");
+    }
+}

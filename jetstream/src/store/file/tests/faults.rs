@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::disk::Fault;
+use crate::store::PurgeRequest;
 use crate::store::error::StoreError;
 
 #[test]
@@ -153,6 +154,41 @@ fn every_single_failing_call_leaves_a_store_that_opens() {
         call += 1;
     }
     assert!(call > 20, "{call}");
+}
+
+/// A store once kept counting the messages of blocks that a failed truncation had taken away.
+#[test]
+fn a_removal_that_fails_at_any_call_leaves_the_totals_true() {
+    type Removal = fn(&mut FileStore, Timestamp) -> bool;
+    let removals: [(&str, Removal); 6] = [
+        ("reset", |store, now| store.truncate(seq(0), now).is_ok()),
+        ("truncate", |store, now| store.truncate(seq(9), now).is_ok()),
+        ("purge", |store, _| store.purge().is_ok()),
+        ("compact", |store, _| store.compact(seq(15)).is_ok()),
+        ("erase", |store, _| store.erase(seq(9), &mut TestRandom(1)).is_ok()),
+        ("purge a subject", |store, _| {
+            let request = PurgeRequest { filter: filter("foo"), below: seq(0), keep: 2 };
+            store.purge_matching(&request).is_ok()
+        }),
+    ];
+    for (name, removal) in removals {
+        for call in 0.. {
+            let mut rig = Rig::small(300, |_| {});
+            rig.put_many("foo", 12);
+            rig.put_many("bar", 12);
+            assert!(rig.remove(3) && rig.remove(20));
+            rig.store().sync().unwrap();
+            let (fault, now) = (rig.disk.calls() + call, rig.time());
+            rig.disk.set_fault(fault, Fault::FailFromNow);
+            let has_succeeded = removal(rig.store(), now) && rig.store().sync().is_ok();
+            rig.store().check_invariants();
+            assert_eq!(rig.shape().0, rig.sequences().len() as u64, "{name}, call {call}");
+            if has_succeeded {
+                assert!(call > 0, "{name} never failed");
+                break;
+            }
+        }
+    }
 }
 
 #[test]
