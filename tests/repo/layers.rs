@@ -12,7 +12,7 @@ fn source() -> PathBuf {
 }
 
 /// Every Rust file below `dir`, with its text.
-fn files(dir: &Path) -> Vec<(PathBuf, String)> {
+pub fn files(dir: &Path) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
@@ -27,7 +27,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, String)> {
 }
 
 /// The identifier that `text` begins with.
-fn identifier(text: &str) -> &str {
+pub fn identifier(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
     &text[..end]
 }

@@ -1,6 +1,7 @@
 //! The servers of JetStream's domain, as this server knows them.
 
 use super::Malformed;
+use super::group::Group;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use jetstream::config::StorageType;
@@ -196,6 +197,11 @@ impl Nodes {
     /// Whether a server is known to run a version before 2.15, which has no desired states.
     pub fn is_old(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| !node.is_at_least((2, 15)))
+    }
+
+    /// Whether such a server has or will get a replica of the group.
+    pub(crate) fn has_old_peer(&self, group: &Group) -> bool {
+        group.peers.iter().chain(group.target(0)).any(|peer| self.is_old(*peer))
     }
 
     /// Whether a server is online.

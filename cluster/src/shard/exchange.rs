@@ -6,16 +6,21 @@
 //!
 //! A stream shard has a copy of what it needs from the meta shard: the assignments of all streams and of its own
 //! consumers, the known servers, and a [`MetaView`]. The meta shard keeps these copies current with [`ShardCommand`]s, which
-//! arrive in the order in which they were given. Requests travel as ordinary messages ([`ClusterState::forward`]).
+//! arrive in the order in which they were given. Requests travel as ordinary messages ([`ClusterContext::forward`]).
+//!
+//! Invariant: a stream shard gets the meta group's state before the changes that were applied in
+//! it.
 
-use super::api::router::Request;
-use super::control::Origin;
+use super::api::request::Request;
+use super::assets::changes::Origin;
+use super::groups::Groups;
+use super::meta::state::Meta;
 use super::{ClusterContext, ClusterState, ServerShard, Settings};
+use crate::meta::Change;
 use crate::meta::nodes::{Nodes, peer_id};
-use crate::meta::{Assignments, Change};
 use crate::raft::storage::{Journal, JournalOptions};
 use crate::raft::types::PeerId;
-use jetstream::shard::{ClientId, Host, Incoming, Level, Outgoing, Shard};
+use jetstream::shard::{ClientId, Host, Incoming, Level, Outgoing, Shard, ShardId};
 use jetstream::store::error::StoreResult;
 use jetstream::util::time::Timestamp;
 use std::collections::BTreeMap;
@@ -48,20 +53,20 @@ pub struct Shared {
 }
 
 /// A number to which each shard contributes its own part.
-pub(super) struct Total(Box<[AtomicUsize]>);
+pub(crate) struct Total(Box<[AtomicUsize]>);
 
 /// The bytes of forwarded requests that wait, by receiving shard and account.
 #[derive(Default)]
-pub(super) struct Forwarded(Mutex<BTreeMap<(usize, String), usize>>);
+pub(crate) struct Forwarded(Mutex<BTreeMap<(usize, String), usize>>);
 
 /// The meta group, as far as stream shards need to know it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct MetaView {
+pub(crate) struct MetaView {
     pub leader: Option<PeerId>,
     pub members: Vec<PeerId>,
     /// This server is the leader, and ready to serve.
     pub is_led_here: bool,
-    /// See [`ClusterState::is_meta_leaderless`].
+    /// See [`Meta::is_leaderless`].
     pub is_leaderless: bool,
     /// This server has applied every assignment that a client may have been told of. Without a leader there are no
     /// new ones.
@@ -69,15 +74,18 @@ pub(super) struct MetaView {
 }
 
 /// A shard's link to the other shards.
-pub(super) struct Shards {
-    pub shared: Arc<Shared>,
-    /// Orders that the driver has not taken yet, with the numbers of their receivers.
+pub(crate) struct Shards {
+    shard: ShardId,
+    shared: Arc<Shared>,
+    /// Commands that the driver has not taken yet, with the numbers of their receivers.
     outbox: Vec<(usize, ShardCommand)>,
     /// Followed by a shard's number: the subject on which it receives forwarded requests.
     prefix: String,
     /// What the meta shard has last told the stream shards.
-    pub view: MetaView,
+    view: MetaView,
     reported_nodes: Nodes,
+    /// Why this server has left the cluster's JetStream.
+    disabled: Option<String>,
 }
 
 impl Shared {
@@ -112,6 +120,11 @@ impl Shared {
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),
         }))
+    }
+
+    /// The RAFT groups of this server, the meta group included.
+    pub(super) fn ha_assets(&self) -> usize {
+        1 + self.groups.get()
     }
 }
 
@@ -156,8 +169,10 @@ fn size(message: &Incoming) -> usize {
 }
 
 impl Shards {
-    pub fn new(shared: Arc<Shared>, settings: &Settings) -> Shards {
+    pub fn new(shard: ShardId, shared: Arc<Shared>, settings: &Settings) -> Shards {
         Shards {
+            shard,
+            disabled: None,
             shared,
             outbox: Vec::new(),
             prefix: format!("$JSC.SHARD.{}.", peer_id(&settings.server_id)),
@@ -170,16 +185,70 @@ impl Shards {
     pub fn subject(&self, shard: usize) -> String {
         format!("{}{shard}", self.prefix)
     }
+
+    /// Whether this shard runs the meta group.
+    pub fn is_meta_shard(&self) -> bool {
+        self.shard.index == META_SHARD
+    }
+
+    /// Has another shard run `command`.
+    pub fn command(
+        &mut self,
+        shard: usize,
+        command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send + 'static,
+    ) {
+        self.outbox.push((shard, ShardCommand(Box::new(command))));
+    }
+
+    /// Has every stream shard run `command`.
+    pub fn command_all(
+        &mut self,
+        command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Clone + Send + 'static,
+    ) {
+        self.shard.stream_shards().for_each(|shard| self.command(shard, command.clone()));
+    }
+
+    pub fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// What the meta shard has last told the stream shards.
+    pub fn view(&self) -> &MetaView {
+        &self.view
+    }
+
+    /// The members of the meta group.
+    pub fn meta_members<'a>(&'a self, meta: &Meta, groups: &'a Groups) -> &'a [PeerId] {
+        if !self.is_meta_shard() {
+            return &self.view.members;
+        }
+        groups.raft(meta.id()).map_or(&[], |raft| &raft.members().peers)
+    }
+
+    /// Why this server has left the cluster's JetStream, if it has. It still relays the requests of its clients.
+    pub fn disabled_reason(&self) -> Option<&str> {
+        self.disabled.as_deref()
+    }
+
+    pub fn is_disabled(&self) -> bool {
+        self.disabled.is_some()
+    }
+
+    /// Records on all shards that this server has left the cluster's JetStream.
+    pub fn disable(&mut self, reason: String) {
+        self.disabled = Some(reason.clone());
+        self.command_all(move |_, cx| cx.shards.disabled = Some(reason));
+    }
 }
 
 impl ServerShard {
-    /// Takes the orders for other shards, with the numbers of their receivers.
+    /// Takes the commands for other shards, with the numbers of their receivers.
     pub fn take_commands(&mut self) -> Vec<(usize, ShardCommand)> {
-        let outbox = self.cluster.as_mut().map(|cluster| &mut cluster.shards.outbox);
+        let outbox = self.cluster.as_mut().map(|cluster| &mut cluster.services.shards.outbox);
         outbox.map(std::mem::take).unwrap_or_default()
     }
 
-    /// Carries out the order of another shard.
+    /// Carries out the command of another shard.
     pub fn carry_out(&mut self, command: ShardCommand, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             (command.0)(cluster, &mut cx);
@@ -188,83 +257,57 @@ impl ServerShard {
     }
 }
 
-impl ClusterState {
-    pub(super) fn is_meta_shard(&self) -> bool {
-        self.shard.index == META_SHARD
-    }
-
-    /// Has another shard run `command`.
-    pub(super) fn command(
-        &mut self,
-        shard: usize,
-        command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send + 'static,
-    ) {
-        self.shards.outbox.push((shard, ShardCommand(Box::new(command))));
-    }
-
-    /// Has every stream shard run `command`.
-    pub(super) fn command_all(
-        &mut self,
-        command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Clone + Send + 'static,
-    ) {
-        self.shard.stream_shards().for_each(|shard| self.command(shard, command.clone()));
-    }
-
+impl ClusterContext<'_> {
     /// Passes a request to another shard, or drops it if too many of its account wait there.
-    pub(super) fn forward(&self, shard: usize, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+    pub(super) fn forward(&mut self, shard: usize, request: &Request<'_>) {
         let waiting = &self.shards.shared.forwarded;
         if !waiting.add(shard, request) {
             let text = format!(
                 "JetStream API queue limit reached, dropping requests of account '{}'",
                 request.account
             );
-            return cx.out.warn_rate_limited(&text);
+            return self.out.warn_rate_limited(&text);
         }
         let (to, Incoming { subject, reply, header, payload }) =
             (self.shards.subject(shard), request.message);
         let message = Outgoing { to: to.as_bytes(), subject, reply, header, payload };
-        if !cx.out.send(&self.settings.system_account, ClientId::API, message) {
+        if !self.out.send(&self.settings.system_account, ClientId::API, message) {
             waiting.remove(shard, request);
         }
     }
 
     /// Tells the stream shards of changes to the meta group and to the known servers. Runs on the meta shard.
-    pub(super) fn share_meta_state(&mut self, cx: &ClusterContext<'_>) {
-        if self.shards.reported_nodes != self.nodes {
-            self.shards.reported_nodes.clone_from(&self.nodes);
+    pub(super) fn share_meta_state(&mut self) {
+        if self.shards.reported_nodes != *self.nodes {
+            self.shards.reported_nodes.clone_from(self.nodes);
             let nodes = self.nodes.clone();
-            self.command_all(move |shard, _| shard.nodes = nodes);
+            self.shards.command_all(move |_, cx| *cx.nodes = nodes);
         }
-        let is_current = self.groups.raft(self.meta.id).is_some_and(|raft| {
+        let is_current = self.groups.raft(self.meta.id()).is_some_and(|raft| {
             raft.leader().is_none()
-                || (raft.current(cx.time) && raft.progress().1 == raft.last().index)
+                || (raft.current(self.time) && raft.progress().1 == raft.last().index)
         });
         let view = MetaView {
-            leader: self.meta.leader,
+            leader: self.meta.leader(),
             members: self.meta_members().to_vec(),
-            is_led_here: self.meta.leads.is_some(),
-            is_leaderless: self.is_meta_leaderless(cx.time),
+            is_led_here: self.meta.leads(),
+            is_leaderless: self.meta.is_leaderless(self.groups, self.time),
             is_current,
         };
         if self.shards.view != view {
             self.shards.view = view.clone();
-            self.command_all(move |shard, _| shard.shards.view = view);
+            self.shards.command_all(move |_, cx| cx.shards.view = view);
         }
     }
 
     /// Sends changes of the assignments to the stream shards, which carry out those of their own streams. Runs on the
     /// meta shard. Changes that do not come from the log are complete: they replace what the shards know.
-    pub(super) fn distribute(
-        &mut self,
-        changes: &[Change],
-        origin: Origin,
-        cx: &ClusterContext<'_>,
-    ) {
+    pub(super) fn distribute(&mut self, changes: &[Change], origin: Origin) {
         if changes.is_empty() && origin == Origin::Log {
             return;
         }
         // Who answers for a change depends on who leads and who is online at that moment.
-        self.share_meta_state(cx);
+        self.share_meta_state();
         let mut parts = vec![Vec::new(); self.shard.count];
         for change in changes {
             let (account, stream) = change.stream();
@@ -277,23 +320,17 @@ impl ClusterState {
         }
         for (shard, part) in parts.into_iter().enumerate().skip(self.shard.first) {
             if !part.is_empty() || origin != Origin::Log {
-                self.command(shard, move |shard, _| shard.take_changes(part, origin));
+                self.shards.command(shard, move |_, cx| cx.take_changes(part, origin));
             }
         }
     }
 
     fn take_changes(&mut self, mut changes: Vec<Change>, origin: Origin) {
-        let assignments = self.meta.assignments_mut();
-        match origin {
-            Origin::Log => {}
-            Origin::Recovery => *assignments = Assignments::default(),
-            Origin::Unconfirmed => *assignments = Assignments::recovering(),
-        }
-        changes.iter().for_each(|change| assignments.follow(change));
+        self.meta.follow(&changes, origin);
         changes.retain(|change| {
             let (account, stream) = change.stream();
             self.shard.holds(account, stream)
         });
-        self.queue_changes(changes, origin);
+        self.changes.extend(changes, origin);
     }
 }

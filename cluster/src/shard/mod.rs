@@ -4,33 +4,22 @@
 //! to the other servers: the meta group decides which streams and consumers exist and which servers host them, and
 //! this server runs those assigned to it.
 //!
-//! - [`exchange`]: one shard runs the meta group, the others the streams;
-//! - [`groups`]: the RAFT groups that the server is in;
-//! - [`groups::traffic_account`]: the account that carries their messages;
-//! - [`meta`]: the meta group, which agrees on the assignments;
-//! - [`meta::foreign_cluster`]: the meta group of another cluster behind a wrong route;
-//! - [`control`]: requests that change assignments, and how each server carries out the changes;
-//! - [`replica::streams`]: replicated streams;
-//! - [`replica::consumers`]: replicated consumers;
-//! - [`replica::propose`], [`replica::apply`]: how their changes enter the log, and how committed entries are applied;
-//! - [`replica::compaction`]: snapshots that replace those logs;
-//! - [`replica::catchup`]: messages that a replica fetches from its leader's store;
-//! - [`replica::repair`]: messages that a replica has lost, and the scrub that finds them;
-//! - [`replica::digests`]: the background comparison of replicas;
-//! - [`replica::pull_requests`]: pull requests across a leader change;
-//! - [`replica::publish_credit`]: flow control for publishers of large messages;
-//! - [`replica::checks`]: periodic checks of all replicas;
-//! - [`replica::disk_reserve`]: space for reading and purging when disks are full;
-//! - [`api::router`]: which server answers which request;
-//! - [`api::relay`]: how requests of clients reach the other servers, and answers come back;
-//! - [`api::lists`]: gathering info from other servers for stream and consumer lists.
-//! - [`api::remote_consumers`]: the same for the consumers in a backup.
+//! [`ClusterState`] owns the parts, and decides which of them works when:
+//!
+//! - [`api`]: the [`Router`] picks the server and the shard that serve a request;
+//! - [`meta`]: the meta group, the other servers, and the leader's [`Reconciler`];
+//! - [`assets`]: [`Hosting`] carries out assignments on the [`Assets`] of a shard;
+//! - [`replica`]: their replicas propose, apply, compact, catch up and repair;
+//! - [`monitor`]: health, reports and advisories.
+//!
+//! They share the services of [`context`], among them the RAFT [`groups`] and the [`exchange`] with the other shards.
 //!
 //! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole cluster
 //! runs in one test.
 
 mod api;
 pub(crate) mod assets;
+mod context;
 mod control;
 mod exchange;
 mod groups;
@@ -41,117 +30,90 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use control::{DegradedStream, GroupReport, HealthCheck, MetaReport, PeerReport};
-pub use exchange::{ShardCommand, Shared};
-pub use groups::job::Work;
-pub use meta::MetaCompaction;
-pub use replica::compaction::Compaction;
-pub use replica::repair::{RepairCounts, Scrub};
-pub use settings::Settings;
-
-use crate::meta::nodes::{Nodes, peer_id};
 use crate::raft::Time;
-use crate::raft::types::PeerId;
-use api::large_requests::LargeRequests;
-use api::lists::Lists;
-use api::relay::Relay;
-use control::Control;
-use exchange::Shards;
-use groups::Groups;
+use crate::raft::types::Record;
+use api::lists;
+use api::router::{Handlers, Router};
+use assets::Assets;
+use assets::assignments::Hosting;
+use assets::inactive::InactiveConsumers;
+use assets::leadership::Leadership;
+use assets::orphan_sweeper::OrphanSweeper;
+use context::{ClusterContext, Services};
+use control::Timers;
+pub use exchange::{ShardCommand, Shared};
 use groups::job::Kind;
+pub use groups::job::Work;
+use groups::{GroupEvent, Groups};
 use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::shard::{
-    AssetId, ClientId, Closing, ConsumerId, GroupId, Host, Incoming, Requester, Shard,
-    ShardContext, ShardId, StreamEntry, Target,
+    ClientId, Closing, GroupId, Host, Incoming, Requester, Shard, ShardEvent, Target,
 };
-use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::util::clock::ClockStep;
 use jetstream::util::random::Random;
 use jetstream::util::time::Timestamp;
-use meta::Meta;
-use replica::checks::Replication;
-use replica::consumers::ConsumerReplica;
-use replica::disk_reserve::{DiskReserve, FULL_SUBJECT, FullServers};
-use replica::publish_credit::{self, Grant, OwedCredit};
-use replica::streams::StreamReplica;
-use std::collections::BTreeMap;
+use meta::foreign_cluster::ForeignPeers;
+use meta::legacy_leaders::LegacyLeaders;
+use meta::membership::Servers;
+use meta::reconcile::Reconciler;
+pub use meta::snapshots::MetaCompaction;
+use meta::snapshots::MetaSnapshots;
+pub use monitor::health::HealthCheck;
+use monitor::info::ClusterView;
+pub use monitor::reports::{DegradedStream, GroupReport, MetaReport, PeerReport};
+use monitor::usage::Usage;
+pub use replica::compaction::Compaction;
+use replica::disk_reserve::{DiskReserve, FULL_SUBJECT};
+use replica::publish_credit::{self, OwedCredit};
+pub use replica::repair::RepairCounts;
+pub use replica::scrub::Scrub;
+pub use settings::Settings;
 use std::sync::Arc;
 
 /// One shard of a server's JetStream. See the module.
 pub struct ServerShard {
     engine: Shard,
-    cluster: Option<Box<ClusterState>>,
+    cluster: Option<Box<Cluster>>,
 }
 
-/// The state that a shard of a clustered server keeps besides its engine.
-struct ClusterState {
-    settings: Settings,
-    shard: ShardId,
-    shards: Shards,
-    own: PeerId,
-    /// The wall-clock time at which the monotonic clock was zero.
-    since: Timestamp,
-    random: Random,
-    groups: Groups,
-    meta: Meta,
-    control: Control,
-    nodes: Nodes,
-    foreign_peers: meta::foreign_cluster::ForeignPeers,
-    relay: Relay,
-    lists: Lists,
-    /// The budgets of accounts for what they send to this meta leader.
-    large_requests: LargeRequests,
-    /// The same for what this server's clients ask to see.
-    large_replies: LargeRequests,
-    /// The local replicas of streams, by group id.
-    stream_replicas: BTreeMap<GroupId, StreamReplica>,
-    /// The same for consumers.
-    consumers: BTreeMap<GroupId, ConsumerReplica>,
-    /// Group ids, by the engine's id of the stream or consumer.
-    groups_of: BTreeMap<AssetId, GroupId>,
-    replication: Replication,
-    /// Only the meta shard has it.
-    disk_reserve: Option<DiskReserve>,
-    full_servers: FullServers,
+/// What a shard of a clustered server keeps besides its engine.
+struct Cluster {
+    state: ClusterState,
+    services: Services,
+}
+
+impl Cluster {
+    fn view<'a>(&'a self, engine: &'a Shard, now: Timestamp) -> ClusterView<'a> {
+        ClusterView::new(&self.state.assets, &self.services, engine, now)
+    }
+}
+
+/// The parts of a clustered shard. This type only decides which part gets a message, an event or a
+/// turn, and in which order; no part knows it, except through a [`ShardCommand`].
+pub(crate) struct ClusterState {
+    router: Router,
+    timers: Timers,
+
+    // These work on stream shards.
+    assets: Assets,
+    hosting: Hosting,
+    leadership: Leadership,
     owed_credit: OwedCredit,
+    inactive_consumers: InactiveConsumers,
     /// The group from which on entries are applied next, so that groups take turns.
     next_to_apply: GroupId,
-    /// Inactive consumers, and when to request their deletion again.
-    unused: BTreeMap<ConsumerId, Time>,
-}
 
-/// The context of one call from the driver.
-struct ClusterContext<'a> {
-    engine: &'a mut Shard,
-    now: Timestamp,
-    /// Monotonic time.
-    time: Time,
-    out: &'a mut dyn Host,
-}
-
-impl ClusterContext<'_> {
-    /// As [`Shard::with_stream`].
-    fn with_stream<R>(
-        &mut self,
-        id: impl Into<AssetId>,
-        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
-    ) -> Option<R> {
-        self.engine.with_stream(id, self.now, self.out, f)
-    }
-
-    /// The same for a call that can fail. A stream that is gone counts as closed.
-    fn try_with_stream<T>(
-        &mut self,
-        id: impl Into<AssetId>,
-        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> StoreResult<T>,
-    ) -> StoreResult<T> {
-        self.with_stream(id, f).ok_or(StoreError::Closed)?
-    }
-
-    /// As [`Shard::context`].
-    fn services(&mut self) -> ShardContext<'_> {
-        self.engine.context(self.now, self.out)
-    }
+    // These work on the meta shard.
+    reconciler: Reconciler,
+    legacy_leaders: LegacyLeaders,
+    meta_snapshots: MetaSnapshots,
+    servers: Servers,
+    foreign_peers: ForeignPeers,
+    orphan_sweeper: OrphanSweeper,
+    usage: Usage,
+    disk_reserve: Option<DiskReserve>,
+    /// The meta group starts anew when its old log has been deleted.
+    restarts_meta: bool,
 }
 
 /// Operations that are applied in one turn.
@@ -190,41 +152,9 @@ impl ServerShard {
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let (own, shard) = (peer_id(&settings.server_name), self.engine.shard());
-        let mut random = Random::new(seed);
-        let groups = Groups::new(&settings.system_account, shared.journal.clone());
-        let relay = Relay::new(&settings, &mut random);
-        let lists = Lists::new(&mut random);
-        let control = Control::new(&settings, &mut random);
-        let mut nodes = Nodes::default();
-        nodes.insert(settings.own_node());
-        let cluster = ClusterState {
-            shard,
-            shards: Shards::new(shared, &settings),
-            settings,
-            own,
-            since: now,
-            random,
-            groups,
-            meta: Meta::default(),
-            control,
-            nodes,
-            foreign_peers: meta::foreign_cluster::ForeignPeers::default(),
-            relay,
-            lists,
-            large_requests: LargeRequests::default(),
-            large_replies: LargeRequests::default(),
-            stream_replicas: BTreeMap::new(),
-            consumers: BTreeMap::new(),
-            groups_of: BTreeMap::new(),
-            replication: Replication::default(),
-            disk_reserve: None,
-            full_servers: FullServers::default(),
-            owed_credit: OwedCredit::default(),
-            next_to_apply: GroupId::default(),
-            unused: BTreeMap::new(),
-        };
-        self.cluster = Some(Box::new(cluster));
+        let mut services = Services::new(settings, self.engine.shard(), shared, seed, now);
+        let state = ClusterState::new(&services.settings, &mut services.random);
+        self.cluster = Some(Box::new(Cluster { state, services }));
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.start(&mut cx);
         }
@@ -234,7 +164,7 @@ impl ServerShard {
     /// two ticks would keep groups whose streams are closed.
     pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
-            cluster.tick_accounts(&mut cx);
+            cluster.hosting.tick_accounts(&mut cluster.assets, &mut cx);
         }
     }
 
@@ -246,7 +176,7 @@ impl ServerShard {
         out: &mut dyn Host,
     ) -> Option<Closing> {
         if let Some((cluster, mut cx)) = self.split(now, out)
-            && cluster.leave_account_groups(name, &mut cx)
+            && cluster.assets.leave_account_groups(name, &mut cx)
         {
             return Some(Closing::default());
         }
@@ -260,7 +190,9 @@ impl ServerShard {
     /// Transfers leadership of all groups, for a shutdown or lame duck mode. The replicas keep running. Returns whether
     /// some groups are left, for later turns or further calls.
     pub fn enter_lame_duck(&mut self, now: Timestamp, out: &mut dyn Host) -> bool {
-        self.split(now, out).is_some_and(|(cluster, mut cx)| cluster.enter_lame_duck(&mut cx))
+        self.split(now, out).is_some_and(|(cluster, mut cx)| {
+            cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx)
+        })
     }
 
     /// Sets whether this server extends its hub's domain, as a leafnode connection of the system account has shown.
@@ -281,18 +213,18 @@ impl ServerShard {
         out: &mut dyn Host,
     ) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
-            cluster.observe_account(account, delay, &mut cx);
+            cluster.leadership.observe_account(account, delay, &mut cluster.assets, &mut cx);
         }
     }
 
     /// Why this server has left the cluster's JetStream: it was removed, or another one has its name.
     pub fn disabled_reason(&self) -> Option<&str> {
-        self.cluster.as_ref()?.disabled_reason()
+        self.cluster.as_ref()?.services.shards.disabled_reason()
     }
 
     /// The cluster's state, if this is the meta shard.
-    fn meta_shard(&self) -> Option<&ClusterState> {
-        self.cluster.as_deref().filter(|cluster| cluster.is_meta_shard())
+    fn meta_shard(&self) -> Option<&Cluster> {
+        self.cluster.as_deref().filter(|cluster| cluster.services.shards.is_meta_shard())
     }
 
     fn split<'a>(
@@ -301,8 +233,7 @@ impl ServerShard {
         out: &'a mut dyn Host,
     ) -> Option<(&'a mut ClusterState, ClusterContext<'a>)> {
         let cluster = self.cluster.as_deref_mut()?;
-        let time = now.saturating_since(cluster.since);
-        Some((cluster, ClusterContext { engine: &mut self.engine, now, time, out }))
+        Some((&mut cluster.state, cluster.services.context(&mut self.engine, now, out)))
     }
 
     /// As [`Shard::received`].
@@ -326,15 +257,21 @@ impl ServerShard {
         match target {
             Target::Group(id) => {
                 let Incoming { subject, reply, payload, .. } = &message;
-                if !cluster.refuses_forwarded(id, &message, &mut cx)
-                    && !cluster.ignores_foreign_peer(id, &message, &mut cx)
+                if !cluster.assets.replicas().refuses_forwarded(id, &message, &mut cx)
+                    && !cluster.foreign_peers.ignores(id, &message, &mut cx)
                 {
-                    cluster.groups.received(id, subject, reply, payload, cx.time, cx.out);
+                    cx.groups.received(id, subject, reply, payload, cx.time, cx.out);
                 }
             }
             Target::Cluster => cluster.on_message(&message, &mut cx),
-            Target::Api => cluster.request(account, message, requester, &mut cx),
-            Target::Forwarded => cluster.forwarded(&message, &mut cx),
+            Target::Api => {
+                let (router, mut handlers) = cluster.api();
+                router.request(account, message, requester, &mut handlers, &mut cx);
+            }
+            Target::Forwarded => {
+                let (router, mut handlers) = cluster.api();
+                router.forwarded(&message, &mut handlers, &mut cx);
+            }
             // A stream on `$NRG.>` would store its own replication, and replicate that again without end.
             Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
             // Changes caused by these messages are proposed at the end of the turn.
@@ -353,19 +290,22 @@ impl ServerShard {
 
     /// Counters of repairs and the scrub; `None` on a single server.
     pub fn repair_counts(&self) -> Option<RepairCounts> {
-        self.cluster.as_ref().map(|cluster| cluster.replication.repairs)
+        self.cluster.as_ref().map(|cluster| cluster.state.assets.replicas().repair_counts())
     }
 
     /// As [`Shard::debug_check`], with the invariants of the shard's replicas.
     pub fn debug_check(&self) {
         self.engine.debug_check_with(|| {
-            self.cluster.iter().for_each(|cluster| cluster.check_invariants(&self.engine));
+            if let Some(cluster) = &self.cluster {
+                cluster.state.assets.replicas().check_invariants(&self.engine);
+            }
         });
     }
 
     /// As [`Shard::has_work`].
     pub fn has_work(&self) -> bool {
-        let has_events = |cluster: &ClusterState| cluster.has_events(&self.engine);
+        let has_events =
+            |cluster: &Cluster| cluster.state.has_work(&cluster.services, &self.engine);
         self.engine.has_work() || self.cluster.as_deref().is_some_and(has_events)
     }
 
@@ -373,8 +313,7 @@ impl ServerShard {
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.engine.work(now, out);
         if let Some((cluster, mut cx)) = self.split(now, out) {
-            cluster.review_streams(&mut cx);
-            cluster.send_catch_ups(&mut cx);
+            cluster.assets.replicas_mut().work(&mut cx);
             cluster.end_turn(&mut cx);
         }
     }
@@ -382,7 +321,8 @@ impl ServerShard {
     /// As [`Shard::next_deadline`].
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let own = self.engine.next_deadline();
-        let of_cluster = self.cluster.as_deref().and_then(ClusterState::next_deadline);
+        let of_cluster =
+            self.cluster.as_deref().and_then(|it| it.state.next_deadline(&it.services));
         [own, of_cluster].into_iter().flatten().min()
     }
 
@@ -396,7 +336,7 @@ impl ServerShard {
 
     /// Whether [`ServerShard::next_job`] has a job.
     pub fn has_jobs(&self) -> bool {
-        let has_work = |cluster: &ClusterState| cluster.groups.has_work();
+        let has_work = |cluster: &Cluster| cluster.services.groups.has_work();
         self.engine.has_jobs() || self.cluster.as_deref().is_some_and(has_work)
     }
 
@@ -404,12 +344,12 @@ impl ServerShard {
     pub fn next_job(&mut self, now: Timestamp) -> Option<Work> {
         // RAFT jobs go first, because quorums wait for them.
         if self.engine.has_jobs()
-            && self.cluster.as_deref_mut().is_some_and(|cluster| cluster.groups.gives_way())
+            && self.cluster.as_deref_mut().is_some_and(|it| it.services.groups.gives_way())
             && let Some(job) = self.engine.next_job()
         {
             return Some(Work(Kind::Streams(job)));
         }
-        let groups = self.cluster.as_deref_mut().and_then(|cluster| cluster.groups.next_work(now));
+        let groups = self.cluster.as_deref_mut().and_then(|it| it.services.groups.next_work(now));
         let groups = groups.map(|work| Work(Kind::Groups(work)));
         groups.or_else(|| Some(Work(Kind::Streams(self.engine.next_job()?))))
     }
@@ -419,8 +359,8 @@ impl ServerShard {
         match work.0 {
             Kind::Streams(job) => self.engine.finish(&job, now, out),
             Kind::Groups(work) => {
-                if let Some((cluster, cx)) = self.split(now, out) {
-                    cluster.groups.finish(work, cx.time, cx.out);
+                if let Some((_, cx)) = self.split(now, out) {
+                    cx.groups.finish(work, cx.time, cx.out);
                 }
             }
         }
@@ -432,8 +372,8 @@ impl ServerShard {
     /// As [`Shard::commit`]: runs all pending disk jobs.
     pub fn commit(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.engine.commit(now, out);
-        while let Some((cluster, cx)) = self.split(now, out)
-            && let Some(mut work) = cluster.groups.next_work(cx.now)
+        while let Some((_, cx)) = self.split(now, out)
+            && let Some(mut work) = cx.groups.next_work(cx.now)
         {
             work.run();
             self.finish(Work(Kind::Groups(work)), now, out);
@@ -444,7 +384,7 @@ impl ServerShard {
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.engine.clock_stepped(step);
         if let Some(cluster) = &mut self.cluster {
-            step.shift([&mut cluster.since]);
+            step.shift([&mut cluster.services.since]);
         }
     }
 
@@ -452,54 +392,66 @@ impl ServerShard {
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.disk_reserve.take().iter_mut().for_each(DiskReserve::release);
-            cluster.resume_cut(&mut cx);
-            while cluster.enter_lame_duck(&mut cx) {}
+            cluster.assets.replicas_mut().resume_cut(&mut cx);
+            while cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx) {}
             // Former leaders end their pull requests and reject queued work.
             cluster.resume(&mut cx);
-            cluster.snapshot_meta(&mut cx);
             // Snapshots spare the next start from replaying entries that the streams' files already hold.
             cluster.compact_all(&mut cx);
             cx.engine.commit(now, cx.out);
             cluster.end_tasks(&mut cx);
-            cluster.groups.stop(now, cx.engine.files().parallel_for());
+            cx.groups.stop(now, cx.engine.files().parallel_for());
         }
         self.engine.stop(now, out);
     }
 }
 
 impl ClusterState {
+    fn new(settings: &Settings, random: &mut Random) -> ClusterState {
+        ClusterState {
+            router: Router::new(settings, random),
+            timers: Timers::default(),
+            assets: Assets::new(random),
+            hosting: Hosting::default(),
+            leadership: Leadership::new(settings),
+            owed_credit: OwedCredit::default(),
+            inactive_consumers: InactiveConsumers::default(),
+            next_to_apply: GroupId::default(),
+            reconciler: Reconciler::default(),
+            legacy_leaders: LegacyLeaders::default(),
+            meta_snapshots: MetaSnapshots::default(),
+            servers: Servers::default(),
+            foreign_peers: ForeignPeers::default(),
+            orphan_sweeper: OrphanSweeper::default(),
+            usage: Usage::default(),
+            disk_reserve: None,
+            restarts_meta: false,
+        }
+    }
+
     fn start(&mut self, cx: &mut ClusterContext<'_>) {
-        let mut subjects = self.control.subjects(self.is_meta_shard(), self.own);
-        if self.is_meta_shard() {
-            subjects.extend(
-                [self.relay.subject(), self.lists.subject(), publish_credit::SUBJECT]
-                    .map(str::to_owned),
-            );
+        let mut subjects = self.control_subjects(cx);
+        let [relay, lists] = self.router.subjects();
+        if cx.shards.is_meta_shard() {
+            subjects.extend([relay, lists, publish_credit::SUBJECT].map(str::to_owned));
         } else {
-            subjects.extend(
-                ["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, self.lists.subject()].map(str::to_owned),
-            );
+            subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
             subjects.extend([
-                replica::pull_requests::subject(self.own),
-                replica::repair::subject(self.own),
+                replica::pull_requests::subject(cx.own),
+                replica::repair::subject(cx.own),
             ]);
         }
         // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
-        let (system, client) = (&self.settings.system_account, cx.engine.next_id(ClientId));
+        let (system, client) = (&cx.settings.system_account, cx.engine.next_id(ClientId));
         for subject in &subjects {
             cx.out.subscribe(system, client, subject, None, Target::Cluster);
         }
-        cx.out.subscribe(
-            system,
-            client,
-            &self.shards.subject(self.shard.index),
-            None,
-            Target::Forwarded,
-        );
-        if self.is_meta_shard() {
-            self.disk_reserve = Some(self.settings.disk_reserve(cx.engine));
+        let forwarded = cx.shards.subject(cx.shard.index);
+        cx.out.subscribe(system, client, &forwarded, None, Target::Forwarded);
+        if cx.shards.is_meta_shard() {
+            self.disk_reserve = Some(cx.settings.disk_reserve(cx.engine));
             self.start_meta(cx);
-            self.start_control(cx);
+            self.start_membership(cx);
         }
     }
 
@@ -507,17 +459,17 @@ impl ClusterState {
     fn resume(&mut self, cx: &mut ClusterContext<'_>) {
         let mut left = MAX_APPLIED_PER_TURN;
         loop {
-            while let Some((id, events)) = self.groups.take_event() {
-                self.events(id, events, cx);
+            while let Some((id, event)) = cx.groups.take_event() {
+                self.on_event(id, event, cx);
             }
-            self.resume_cut(cx);
-            let next = self.next_ready(cx.engine).filter(|_| left > 0);
+            self.assets.replicas_mut().resume_cut(cx);
+            let next = self.next_ready(cx.groups, cx.engine).filter(|_| left > 0);
             let Some(id) = next else { break };
             self.next_to_apply = id.next();
             let mut is_whole = true;
             while left > 0
-                && self.can_apply(id, cx.engine)
-                && let Some(record) = self.groups.take_committed(id)
+                && self.assets.replicas().can_apply(id, cx.engine)
+                && let Some(record) = cx.groups.take_committed(id)
             {
                 left = left.saturating_sub(record.entry.entries.len().max(1));
                 is_whole = self.apply(id, &record, cx);
@@ -526,18 +478,10 @@ impl ClusterState {
                 }
             }
             if is_whole {
-                self.groups.applied(id, cx.time, cx.out);
-                self.compact_if_long(id, cx);
-                if self
-                    .stream_replicas
-                    .get(&id)
-                    .is_some_and(|replica| replica.progress.current_at.is_none())
-                {
-                    // Readers wait for this.
-                    self.update_replica_status(id, cx);
-                }
+                cx.groups.applied(id, cx.time, cx.out);
+                self.assets.replicas_mut().applied(id, cx);
             }
-            self.forget_sent_replies(id, cx.engine);
+            self.assets.forget_sent_replies(id, cx);
         }
         self.follow_assignments(cx);
     }
@@ -548,129 +492,162 @@ impl ClusterState {
         self.resume(cx);
         self.resume_stalled(cx);
         self.run_control(cx);
-        self.propose_changes(cx);
-        self.grant_credit(cx);
-        self.shards
-            .shared
-            .groups
-            .set(self.shard.index, self.stream_replicas.len() + self.consumers.len());
-        if self.is_meta_shard() {
-            self.share_meta_state(cx);
+        self.assets.propose_changes(cx);
+        self.owed_credit.grant(cx);
+        cx.shards.shared().groups.set(cx.shard.index, self.assets.replicas().count());
+        if cx.shards.is_meta_shard() {
+            cx.share_meta_state();
         }
-    }
-
-    /// Lets the publishers of large messages go on, as far as their streams keep up.
-    fn grant_credit(&mut self, cx: &mut ClusterContext<'_>) {
-        let backlog = |id| {
-            let stream = cx.engine.stream(id);
-            stream.map_or(0, |stream| stream.queued_bytes() + cx.out.unread_bytes(stream.account()))
-        };
-        for (id, bytes) in self.owed_credit.take_grants(cx.time, backlog) {
-            let Some(stream) = cx.engine.stream(id) else { continue };
-            let (account, stream) = (stream.account().to_owned(), stream.config().name.clone());
-            let grant = serde_json::json!(Grant { account, stream, bytes }).to_string();
-            cx.out.send_system(publish_credit::SUBJECT, grant.as_bytes());
-        }
-    }
-
-    fn next_ready(&self, engine: &Shard) -> Option<GroupId> {
-        self.groups.ready(self.next_to_apply).find(|id| self.can_apply(*id, engine))
-    }
-
-    /// Checks that replicas, their groups and the engine's streams agree with each other.
-    fn check_invariants(&self, engine: &Shard) {
-        let streams = self
-            .stream_replicas
-            .iter()
-            .map(|(group, replica)| (group, AssetId::Stream(replica.stream)));
-        let consumers =
-            self.consumers.iter().map(|(group, replica)| (group, replica.consumer.into()));
-        for (group, asset) in streams.chain(consumers) {
-            assert_eq!(self.groups_of.get(&asset), Some(group), "the group of a replica");
-        }
-        assert_eq!(
-            self.groups_of.len(),
-            self.stream_replicas.len() + self.consumers.len(),
-            "replicas"
-        );
-        for (group, replica) in &self.stream_replicas {
-            assert!(engine.stream(replica.stream).is_some(), "{} has no stream", replica.label());
-            let is_resumed = replica.progress.is_idle() || self.replication.stalled.contains(group);
-            assert!(
-                is_resumed || replica.failure.is_some(),
-                "{} is never resumed",
-                replica.label()
-            );
-        }
-    }
-
-    fn has_events(&self, engine: &Shard) -> bool {
-        self.groups.has_events()
-            || self.control.has_work()
-            || self.has_leader_task()
-            || engine.has_events_for_cluster()
-            || self.can_review(engine)
-            || self.next_ready(engine).is_some()
-            || self.can_resume(engine)
-            || self.can_send_catch_ups(engine)
-    }
-
-    fn next_deadline(&self) -> Option<Timestamp> {
-        let steady = [
-            self.groups.deadline(),
-            Some(self.control.deadline()),
-            self.relay.deadline(),
-            self.lists.deadline(),
-            (!self.is_meta_shard()).then(|| self.replication.deadline()),
-            self.unused.values().min().copied(),
-        ];
-        let steady = steady.into_iter().flatten().min();
-        let steady = steady.map(|time| self.since.saturating_add(time));
-        [steady, self.groups.log_deadline()].into_iter().flatten().min()
     }
 
     fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         // A new entry tells followers what is committed, and saves a heartbeat.
         self.end_turn(cx);
-        self.groups.tick(cx.time, cx.now, cx.out);
+        cx.groups.tick(cx.time, cx.now, cx.out);
         self.resume(cx);
         self.tick_control(cx);
-        if self.is_meta_shard() {
+        if cx.shards.is_meta_shard() {
             self.tick_meta(cx);
-            self.tick_lists(cx);
-            self.relay.tick(cx.time, cx.out);
+            self.router.tick(cx);
         } else {
-            self.watch_replicas(cx);
-            self.tick_unused(cx);
+            let is_settling = self.is_settling();
+            self.assets.replicas_mut().check(is_settling, cx);
+            self.inactive_consumers.tick(cx);
         }
+    }
+
+    /// The router, and the parts that it passes requests to.
+    fn api(&mut self) -> (&mut Router, Handlers<'_>) {
+        let ClusterState { router, assets, reconciler, usage, .. } = self;
+        (router, Handlers { assets, reconciler, usage })
+    }
+
+    fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
+        if id == cx.meta.id() {
+            return self.on_meta_event(event, cx);
+        }
+        self.assets.on_event(id, &event, cx);
+        if matches!(event, GroupEvent::Opened(_)) {
+            self.leadership.apply_observer_rules(id, &mut self.assets, cx);
+        }
+    }
+
+    /// Applies a group's committed record. Returns whether all of it was applied.
+    fn apply(&mut self, id: GroupId, record: &Arc<Record>, cx: &mut ClusterContext<'_>) -> bool {
+        if id == cx.meta.id() {
+            self.apply_meta(record, cx);
+            return true;
+        }
+        self.assets.replicas_mut().apply(id, record, cx)
+    }
+
+    fn next_ready(&self, groups: &Groups, engine: &Shard) -> Option<GroupId> {
+        groups.ready(self.next_to_apply).find(|id| self.assets.replicas().can_apply(*id, engine))
+    }
+
+    fn follow_assignments(&mut self, cx: &mut ClusterContext<'_>) {
+        let is_settling = self.is_settling();
+        self.assets.replicas_mut().follow_assignments(is_settling, cx);
+    }
+
+    /// Resumes the stalled replicas that are ready.
+    fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
+        self.assets.replicas_mut().end_purges(cx);
+        // With a backlog of entries that each lend its store to a task, a replica's store would otherwise never be
+        // free for the changes of its assignment.
+        if self.assets.replicas().delays_changes(cx) {
+            self.hosting.retry_blocked(cx);
+            self.hosting.host_queued(self.is_settling(), &mut self.assets, cx);
+        }
+        self.assets.replicas_mut().resume_stalled(cx);
+    }
+
+    /// Passes the results of the engine's tasks to the parts that wait for them.
+    fn end_tasks(&mut self, cx: &mut ClusterContext<'_>) {
+        while let Some(event) = cx.engine.outbox().poll_event() {
+            let replicas = self.assets.replicas_mut();
+            match event {
+                ShardEvent::Encoded(id, state) if id == cx.meta.id() => {
+                    self.meta_snapshots.encoded(state, cx);
+                }
+                ShardEvent::Encoded(id, state) => {
+                    if let Some(replica) = replicas.consumer_mut(id) {
+                        replica.encoded(state.into(), cx);
+                    }
+                }
+                ShardEvent::Decoded(mark, state) => {
+                    if let Some(id) = replicas.decoded(mark, state, cx) {
+                        self.assets.forget_sent_replies(id, cx);
+                    }
+                }
+                ShardEvent::Inactive(id) => self.inactive_consumers.delete(id, cx),
+                ShardEvent::Reached(id, is_synced) => {
+                    if let Some(replica) = replicas.stream_mut(id) {
+                        replica.end_snapshot(is_synced, cx);
+                    }
+                }
+                ShardEvent::Scrubbed(scrubbed) => replicas.scrubbed(scrubbed),
+                ShardEvent::NotLed(id, error) => {
+                    if let Some(replica) =
+                        replicas.group_id(id).and_then(|id| replicas.consumer_mut(id))
+                    {
+                        replica.fail(error.to_string(), cx);
+                    }
+                }
+                ShardEvent::Saved(id, is_saved) => {
+                    self.assets.migrations_mut().end_preparing(id, is_saved, cx.time);
+                }
+                ShardEvent::Ready(key) => self.hosting.retry_stream(&key.account, &key.name, cx),
+            }
+        }
+    }
+
+    /// Takes a snapshot of the meta group and of every stream and consumer.
+    fn compact_all(&mut self, cx: &mut ClusterContext<'_>) {
+        self.meta_snapshots.take(cx);
+        let replicas = self.assets.replicas_mut();
+        replicas.groups().into_iter().for_each(|id| replicas.compact(id, cx));
+    }
+
+    fn has_work(&self, services: &Services, engine: &Shard) -> bool {
+        services.groups.has_events()
+            || services.changes.has_queued()
+            || self.is_settling()
+            || self.reconciler.has_work(&services.meta)
+            || engine.has_events_for_cluster()
+            || self.next_ready(&services.groups, engine).is_some()
+            || self.assets.replicas().has_work(services, engine)
+    }
+
+    fn next_deadline(&self, services: &Services) -> Option<Timestamp> {
+        let waits = self.router.waiting() > 0
+            || services.changes.has_blocked()
+            || self.assets.awaits_confirmations();
+        let steady = [
+            services.groups.deadline(),
+            self.assets.migrations().deadline(),
+            self.router.deadline(),
+            (!services.shards.is_meta_shard()).then(|| self.assets.replicas().deadline()),
+            self.inactive_consumers.deadline(),
+        ];
+        let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);
+        let steady = Some(services.since.saturating_add(steady));
+        [steady, services.groups.log_deadline()].into_iter().flatten().min()
     }
 
     /// Dispatches an event, a request or a response from another server.
     fn on_message(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
-        if self.relay.forward_reply(message, cx.time, cx.out)
-            || self.control_message(subject, message, cx)
+        if self.router.on_reply(subject, message, cx) || self.control_message(subject, message, cx)
         {
             return;
         }
-        if subject == publish_credit::SUBJECT
-            && let Ok(Grant { account, stream, bytes }) = serde_json::from_slice(&message.payload)
-            && let Some(found) = self.meta.assignments().stream(&account, &stream)
-        {
-            return cx.out.grant_credit(&account, &found.assignment.stream.config, bytes);
-        }
-        if subject == FULL_SUBJECT {
-            return self.record_full_server(&message.payload, cx);
-        }
-        if self.lists.is_for(subject) {
-            self.control.requests.iter_mut().for_each(|it| it.received(subject, &message.payload));
-            return self.listed(message, cx);
-        }
-        if subject.starts_with(replica::pull_requests::PREFIX) {
-            return self.requests_shared(&message.payload);
-        }
-        if !self.catch_up_message(subject, message, cx) {
-            self.info_requested(subject, message, cx);
+        if subject == publish_credit::SUBJECT {
+            publish_credit::received(&message.payload, cx);
+        } else if subject == FULL_SUBJECT {
+            self.assets.replicas_mut().record_full_server(&message.payload, cx);
+        } else if !self.assets.replicas_mut().on_message(subject, message, cx) {
+            lists::info_requested(subject, message, &self.assets, cx);
         }
     }
 }

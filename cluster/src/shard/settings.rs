@@ -1,8 +1,8 @@
 //! The settings of a server and its cluster.
 
-use super::MetaCompaction;
 use super::replica::disk_reserve::DiskReserve;
-use super::{Compaction, Scrub};
+use super::{Compaction, MetaCompaction, Scrub};
+use crate::meta::assignment::Requester;
 use crate::meta::nodes::Node;
 use crate::meta::placement::Rules;
 use crate::raft::Parameters;
@@ -77,5 +77,11 @@ impl Settings {
     /// The meta group of a cluster that has never run.
     pub(super) fn first_members(&self, own: crate::raft::types::PeerId) -> PeerState {
         PeerState::expecting(self.expected_servers.max(2), &[own])
+    }
+
+    /// The clusters in which a client's streams may be placed, the nearest first.
+    pub(super) fn nearest_clusters(&self, client: &Requester) -> Vec<String> {
+        let first = if client.cluster.is_empty() { &self.cluster } else { &client.cluster };
+        std::iter::once(first).chain(&client.alternates).cloned().collect()
     }
 }

@@ -1,5 +1,9 @@
 //! Requests about the cluster itself, which the system account makes.
+//!
+//! Invariant: no other account is served, except for moves of its own streams.
 
+use super::request::Request;
+use super::stream::StreamApi;
 use crate::meta::assignment::{Requester, StreamAssignment};
 use crate::meta::group::{Group, peer_of};
 use crate::meta::nodes::peer_id;
@@ -7,8 +11,10 @@ use crate::meta::op::Op;
 use crate::meta::planner::Departure;
 use crate::raft::RaftError;
 use crate::raft::types::PeerId;
-use crate::shard::api::router::Request;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::ClusterContext;
+use crate::shard::assets::Assets;
+use crate::shard::meta::reconcile::{Reconciler, check_single_move, supported_streams};
+use crate::shard::monitor::advisories;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
 use jetstream::api::responses::{EmptyBody, Initiated, Success};
@@ -23,7 +29,7 @@ const SERVER_EVACUATE_RESPONSE: &str = "meta_server_evacuate_response";
 const ACCOUNT_PURGE_RESPONSE: &str = "account_purge_response";
 
 /// A request to remove a server, which is answered when the meta group has committed the removal.
-pub(crate) struct ServerRemoval {
+struct ServerRemoval {
     peer: PeerId,
     message: Incoming,
     info: Value,
@@ -40,29 +46,42 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
     Ok(())
 }
 
-impl ClusterState {
+/// Serves these requests.
+#[derive(Default)]
+pub(crate) struct Admin {
+    /// The removal of a server that this leader has proposed.
+    removal: Option<ServerRemoval>,
+}
+
+impl Admin {
     /// Serves a request whose subject is one of [`is_for_cluster`](jetstream::api::subjects::is_for_cluster).
     /// Accounts that may not make it get no reply.
-    pub(crate) fn administer(&mut self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+    pub fn serve(
+        &mut self,
+        request: &Request<'_>,
+        assets: &mut Assets,
+        reconciler: &mut Reconciler,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let tokens: Vec<&str> = request.subject.trim_start_matches(PREFIX).split('.').collect();
         let is_owner =
             matches!(tokens[..], ["ACCOUNT", "STREAM", _, of, _] if of == request.account);
-        if request.account != self.settings.system_account && !is_owner {
+        if request.account != cx.settings.system_account && !is_owner {
             return;
         }
         if tokens == ["META", "RESCUE"] {
-            return self.rescue(request, cx);
+            return rescue(request, cx);
         }
-        if self.meta.leads.is_none() {
+        if !cx.meta.leads() {
             return;
         }
         let level = check_level(request);
         let (name, outcome) = match tokens[..] {
             ["META", "LEADER", "STEPDOWN"] => {
-                let group = Some(self.meta.id);
+                let group = Some(cx.meta.id());
                 let body =
                     level.and_then(|()| request.read_optional(&shapes::STEPDOWN_REQUEST, cx));
-                let done = body.and_then(|body| self.step_down(group, body, cx));
+                let done = body.and_then(|body| assets.step_down(group, body, cx));
                 ("meta_leader_stepdown_response", done.map(|()| true))
             }
             ["SERVER", "REMOVE"] => {
@@ -70,23 +89,28 @@ impl ClusterState {
                 (SERVER_REMOVE_RESPONSE, proposed.map(|()| false))
             }
             ["SERVER", "EVACUATE"] => {
-                let begun = level.and_then(|()| self.evacuate_server(request, cx));
+                let begun = level.and_then(|()| evacuate_server(request, reconciler, cx));
                 (SERVER_EVACUATE_RESPONSE, begun.map(|()| false))
             }
             ["ACCOUNT", "STREAM", "MOVE", account, stream] => {
-                let begun = level.and_then(|()| self.move_stream(account, stream, request, cx));
+                let begun =
+                    level.and_then(|()| move_stream(account, stream, request, reconciler, cx));
                 ("stream_update_response", begun.map(|()| false))
             }
             ["ACCOUNT", "STREAM", "CANCEL_MOVE", account, stream] => {
-                let known = level.and_then(|()| self.check_account(account, cx));
-                let begun = known.and_then(|()| self.cancel_move(account, stream, request, cx));
+                let known = level.and_then(|()| check_account(account, cx));
+                let begun = known.and_then(|()| {
+                    StreamApi::new(request, reconciler).cancel_move(account, stream, cx)
+                });
                 ("stream_update_response", begun.map(|()| false))
             }
             ["ACCOUNT", "PURGE", account] => {
-                let Err(error) = level else { return self.purge_account(account, request, cx) };
+                let Err(error) = level else {
+                    return purge_account(account, request, reconciler, cx);
+                };
                 let (kind, body) =
                     (response_type(ACCOUNT_PURGE_RESPONSE), Initiated { initiated: false });
-                return self.respond(kind, request, Some(error), body, cx);
+                return request.respond(kind, Some(error), body, cx);
             }
             _ => return,
         };
@@ -94,25 +118,10 @@ impl ClusterState {
             // It is answered when the change has been proposed or committed.
             Ok(false) => {}
             Ok(true) => {
-                self.respond(response_type(name), request, None, Success { success: true }, cx);
+                request.respond(response_type(name), None, Success { success: true }, cx);
             }
-            Err(error) => self.respond(response_type(name), request, Some(error), EmptyBody {}, cx),
+            Err(error) => request.respond(response_type(name), Some(error), EmptyBody {}, cx),
         }
-    }
-
-    /// The member of the meta group that a request names.
-    fn read_server(
-        &self,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<PeerId, ApiError> {
-        let body: PeerRequest = request.read_required(&shapes::SERVER_PEER_REQUEST, cx)?;
-        let peer = match body.peer_id.as_str() {
-            "" => Some(peer_id(&body.peer)),
-            id => peer_of(id),
-        };
-        let member = peer.filter(|peer| self.meta_members().contains(peer));
-        member.ok_or(ErrorKind::ClusterServerNotMember.into())
     }
 
     fn remove_server(
@@ -120,170 +129,197 @@ impl ClusterState {
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        if self.groups.raft(self.meta.id).is_some_and(|raft| raft.membership_change_in_progress()) {
+        if cx.groups.raft(cx.meta.id()).is_some_and(|raft| raft.membership_change_in_progress()) {
             return Err(ErrorKind::ClusterServerMemberChangeInflight.into());
         }
-        let (peer, time) = (self.read_server(request, cx)?, cx.time);
-        let proposed = self.groups.call(self.meta.id, time, cx.out, |raft, effects| {
+        let (peer, time) = (read_server(request, cx)?, cx.time);
+        let proposed = cx.groups.call(cx.meta.id(), time, cx.out, |raft, effects| {
             raft.remove_peer(peer, time, effects)
         });
         proposed.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::RaftGeneral.with(e))?;
         let (message, info) = (request.message.clone(), request.info.clone());
-        self.control.server_removal = Some(ServerRemoval { peer, message, info });
+        self.removal = Some(ServerRemoval { peer, message, info });
         Ok(())
     }
 
-    /// Heals streams and answers the request once the meta group has committed a server's removal.
-    pub(crate) fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
-        self.control.usage.forget_peer(peer, cx.engine);
-        if self.meta.leads.is_some() {
-            self.heal_streams(None, cx);
-        }
-        let removal = self.control.server_removal.take_if(|removal| removal.peer == peer);
+    /// Answers the request once the meta group has committed a server's removal.
+    pub fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
+        let removal = self.removal.take_if(|removal| removal.peer == peer);
         if let Some(ServerRemoval { message, info, .. }) = removal {
-            let (account, subject) =
-                (self.settings.system_account.clone(), "$JS.API.SERVER.REMOVE");
+            let (account, subject) = (cx.settings.system_account.clone(), "$JS.API.SERVER.REMOVE");
             let request =
                 Request { account, subject, message: &message, client: Requester::default(), info };
             let kind = response_type(SERVER_REMOVE_RESPONSE);
-            self.respond(kind, &request, None, Success { success: true }, cx);
+            request.respond(kind, None, Success { success: true }, cx);
         }
     }
+}
 
-    /// Moves all streams away from a server, which stays a member of the meta group.
-    fn evacuate_server(
-        &mut self,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<(), ApiError> {
-        let peer = self.read_server(request, cx)?;
-        // All of them: an earlier chore may still place one on that server.
-        let streams = self.supported_streams();
-        self.add_stream_tasks(streams, move |cluster, old, cx| cluster.evacuate(old, peer, cx));
-        self.reply_after_leader_tasks(SERVER_EVACUATE_RESPONSE, request, Success { success: true });
-        Ok(())
+/// The member of the meta group that a request names.
+fn read_server(request: &Request<'_>, cx: &mut ClusterContext<'_>) -> Result<PeerId, ApiError> {
+    let body: PeerRequest = request.read_required(&shapes::SERVER_PEER_REQUEST, cx)?;
+    let peer = match body.peer_id.as_str() {
+        "" => Some(peer_id(&body.peer)),
+        id => peer_of(id),
+    };
+    let member = peer.filter(|peer| cx.meta_members().contains(peer));
+    member.ok_or(ErrorKind::ClusterServerNotMember.into())
+}
+
+/// Moves all streams away from a server, which stays a member of the meta group.
+fn evacuate_server(
+    request: &Request<'_>,
+    reconciler: &mut Reconciler,
+    cx: &mut ClusterContext<'_>,
+) -> Result<(), ApiError> {
+    let peer = read_server(request, cx)?;
+    // All of them: an earlier task may still place one on that server.
+    let streams = supported_streams(cx);
+    reconciler.add_stream_tasks(streams, move |it, old, cx| evacuate(old, peer, it, cx));
+    reply_after_leader_tasks(
+        SERVER_EVACUATE_RESPONSE,
+        request,
+        reconciler,
+        Success { success: true },
+    );
+    Ok(())
+}
+
+fn evacuate(
+    old: &StreamAssignment,
+    peer: PeerId,
+    reconciler: &mut Reconciler,
+    cx: &mut ClusterContext<'_>,
+) {
+    if !old.group.involves(peer) {
+        return;
     }
-
-    fn evacuate(&mut self, old: &StreamAssignment, peer: PeerId, cx: &mut ClusterContext<'_>) {
-        if !old.group.involves(peer) {
-            return;
-        }
-        let group = self.plan(|p, _| p.replace_peers(old, &[peer], Departure::Evacuate, &[]));
-        let group = group.filter(|group| self.check_single_move(group, old.replicas(), cx).is_ok());
-        let is_short = |group: &Group| group.target(old.replicas()).len() < old.replicas();
-        if group.as_ref().is_none_or(is_short) {
-            let (account, name) = (old.account(), old.name());
-            let text =
-                format!("JetStream cluster could not replace peer for stream '{account} > {name}'");
-            cx.out.log(Level::Warn, &text);
-        }
-        let Some(mut group) = group else { return };
-        if is_short(&group) {
-            group.excluded.push(peer);
-        }
-        self.propose_stream_change(old.with_group(group), cx);
+    let group = cx.plan(|p, _| p.replace_peers(old, &[peer], Departure::Evacuate, &[]));
+    let group = group.filter(|group| check_single_move(group, old.replicas(), cx).is_ok());
+    let is_short = |group: &Group| group.target(old.replicas()).len() < old.replicas();
+    if group.as_ref().is_none_or(is_short) {
+        let (account, name) = (old.account(), old.name());
+        let text =
+            format!("JetStream cluster could not replace peer for stream '{account} > {name}'");
+        cx.out.log(Level::Warn, &text);
     }
-
-    /// Answers a request once the chores that are queued now have proposed their changes.
-    fn reply_after_leader_tasks(
-        &mut self,
-        name: &'static str,
-        request: &Request<'_>,
-        body: impl Serialize + Send + 'static,
-    ) {
-        let (account, subject) = (request.account.clone(), request.subject.to_owned());
-        let (message, client, info) =
-            (request.message.clone(), request.client.clone(), request.info.clone());
-        self.add_leader_task(move |cluster, cx| {
-            let request = Request { account, subject: &subject, message: &message, client, info };
-            cluster.respond(response_type(name), &request, None, body, cx);
-        });
+    let Some(mut group) = group else { return };
+    if is_short(&group) {
+        group.excluded.push(peer);
     }
+    reconciler.propose_stream_change(old.with_group(group), cx);
+}
 
-    fn check_account(&self, account: &str, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
-        let has_streams = self.meta.planned().streams(account).next().is_some();
-        if has_streams || cx.engine.accounts().is_enabled(account) {
-            return Ok(());
-        }
-        Err(ErrorKind::NoAccount.into())
+/// Answers a request once the tasks that are queued now have proposed their changes.
+fn reply_after_leader_tasks(
+    name: &'static str,
+    request: &Request<'_>,
+    reconciler: &mut Reconciler,
+    body: impl Serialize + Send + 'static,
+) {
+    let (account, subject) = (request.account.clone(), request.subject.to_owned());
+    let (message, client, info) =
+        (request.message.clone(), request.client.clone(), request.info.clone());
+    reconciler.add_task(move |_, cx| {
+        let request = Request { account, subject: &subject, message: &message, client, info };
+        request.respond(response_type(name), None, body, cx);
+    });
+}
+
+fn check_account(account: &str, cx: &ClusterContext<'_>) -> Result<(), ApiError> {
+    let has_streams = cx.meta.planned().streams(account).next().is_some();
+    if has_streams || cx.engine.accounts().is_enabled(account) {
+        return Ok(());
     }
+    Err(ErrorKind::NoAccount.into())
+}
 
-    fn move_stream(
-        &mut self,
-        account: &str,
-        stream: &str,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<(), ApiError> {
-        let MoveRequest { server, cluster, domain, tags } =
-            request.read(&shapes::STREAM_MOVE_REQUEST, cx)?;
-        self.check_account(account, cx)?;
-        let old = self.planned_stream(account, stream)?;
-        let source = (!server.is_empty()).then(|| peer_id(&server));
-        if let Some(source) = source {
-            let node = self.nodes.get(source).filter(|_| self.meta_members().contains(&source));
-            let is_named = node.is_some_and(|node| cluster.is_empty() || cluster == node.cluster)
-                && (domain.is_empty() || domain == self.settings.domain);
-            if !is_named {
-                return Err(ErrorKind::ClusterServerNotMember.into());
-            }
+fn move_stream(
+    account: &str,
+    stream: &str,
+    request: &Request<'_>,
+    reconciler: &mut Reconciler,
+    cx: &mut ClusterContext<'_>,
+) -> Result<(), ApiError> {
+    let MoveRequest { server, cluster, domain, tags } =
+        request.read(&shapes::STREAM_MOVE_REQUEST, cx)?;
+    check_account(account, cx)?;
+    let old = cx.meta.planned_stream(account, stream)?;
+    let source = (!server.is_empty()).then(|| peer_id(&server));
+    if let Some(source) = source {
+        let node = cx.nodes.get(source).filter(|_| cx.meta_members().contains(&source));
+        let is_named = node.is_some_and(|node| cluster.is_empty() || cluster == node.cluster)
+            && (domain.is_empty() || domain == cx.settings.domain);
+        if !is_named {
+            return Err(ErrorKind::ClusterServerNotMember.into());
         }
-        let place = self.plan(|planner, _| planner.destination(&old, source, tags))?;
+    }
+    let place = cx.plan(|planner, _| planner.destination(&old, source, tags))?;
+    let text = format!(
+        "Requested move for stream '{account} > {stream}' R={} from [{}] to [{}]",
+        old.replicas(),
+        cx.nodes.names(old.target_peers()),
+        cx.nodes.names(&place.peers),
+    );
+    StreamApi::new(request, reconciler).reconfigure(
+        &old,
+        old.stream.config.clone(),
+        Some(place),
+        cx,
+    )?;
+    cx.out.log(Level::Info, &text);
+    Ok(())
+}
+
+/// Deletes all streams of an account, and with them their consumers.
+fn purge_account(
+    account: &str,
+    request: &Request<'_>,
+    reconciler: &mut Reconciler,
+    cx: &mut ClusterContext<'_>,
+) {
+    let (streams, consumers) = cx.meta.planned().counts(account);
+    let text = format!(
+        "Purge request for account {account} (streams: {streams}, consumer: {consumers}, hasAccount: {})",
+        cx.engine.accounts().is_enabled(account)
+    );
+    cx.out.log(Level::Info, &text);
+    let streams = cx.meta.planned().streams(account).map(|found| found.assignment.clone());
+    reconciler.add_stream_tasks(streams.collect(), |_, stream, cx| {
+        let removal = StreamAssignment { reply: String::new(), ..stream.clone() };
+        cx.propose(Op::RemoveStream(removal));
+    });
+    reply_after_leader_tasks(
+        ACCOUNT_PURGE_RESPONSE,
+        request,
+        reconciler,
+        Initiated { initiated: true },
+    );
+}
+
+/// Lowers this server's quorum of the meta group. Every server answers for itself.
+fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
+    let (server, server_id) = (&cx.settings.server_name, &cx.settings.server_id);
+    let mut body = json!({ "server": server, "server_id": server_id });
+    let outcome = check_level(request).and_then(|()| {
+        let RescueRequest { quorum_needed } =
+            request.read_required(&shapes::META_RESCUE_REQUEST, cx)?;
+        let (quorum, time) = (usize::try_from(quorum_needed).unwrap_or(0), cx.time);
+        let rescued =
+            cx.groups.call(cx.meta.id(), time, cx.out, |raft, _| raft.rescue(quorum, time));
+        rescued.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::ClusterRescue.with(e))
+    });
+    if let Ok((before, after)) = outcome {
         let text = format!(
-            "Requested move for stream '{account} > {stream}' R={} from [{}] to [{}]",
-            old.replicas(),
-            self.nodes.names(old.target_peers()),
-            self.nodes.names(&place.peers),
-        );
-        self.reconfigure_stream(&old, old.stream.config.clone(), Some(place), request, cx)?;
-        cx.out.log(Level::Info, &text);
-        Ok(())
-    }
-
-    /// Deletes all streams of an account, and with them their consumers.
-    fn purge_account(&mut self, account: &str, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
-        let (streams, consumers) = self.meta.planned().counts(account);
-        let text = format!(
-            "Purge request for account {account} (streams: {streams}, consumer: {consumers}, hasAccount: {})",
-            cx.engine.accounts().is_enabled(account)
-        );
-        cx.out.log(Level::Info, &text);
-        let streams = self.meta.planned().streams(account).map(|found| found.assignment.clone());
-        self.add_stream_tasks(streams.collect(), |cluster, stream, cx| {
-            let removal = StreamAssignment { reply: String::new(), ..stream.clone() };
-            cluster.propose(Op::RemoveStream(removal), cx);
-        });
-        self.reply_after_leader_tasks(
-            ACCOUNT_PURGE_RESPONSE,
-            request,
-            Initiated { initiated: true },
-        );
-    }
-
-    /// Lowers this server's quorum of the meta group. Every server answers for itself.
-    fn rescue(&mut self, request: &Request<'_>, cx: &mut ClusterContext<'_>) {
-        let (server, server_id) = (&self.settings.server_name, &self.settings.server_id);
-        let mut body = json!({ "server": server, "server_id": server_id });
-        let outcome = check_level(request).and_then(|()| {
-            let RescueRequest { quorum_needed } =
-                request.read_required(&shapes::META_RESCUE_REQUEST, cx)?;
-            let (quorum, time) = (usize::try_from(quorum_needed).unwrap_or(0), cx.time);
-            let rescued =
-                self.groups.call(self.meta.id, time, cx.out, |raft, _| raft.rescue(quorum, time));
-            rescued.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::ClusterRescue.with(e))
-        });
-        if let Ok((before, after)) = outcome {
-            let text = format!(
-                "JetStream meta group rescue: quorum lowered from {before} to {after} for 5 minutes; \
+            "JetStream meta group rescue: quorum lowered from {before} to {after} for 5 minutes; \
                  remove the servers that are lost for good"
-            );
-            cx.out.log(Level::Warn, &text);
-            body["prev_quorum"] = before.into();
-            body["new_quorum"] = after.into();
-            let mut advisory = body.clone();
-            advisory["cluster"] = self.settings.cluster.clone().into();
-            self.advise_system("SERVER.META_RESCUE", "meta_rescue", advisory, cx);
-        }
-        self.respond(response_type("meta_rescue_response"), request, outcome.err(), body, cx);
+        );
+        cx.out.log(Level::Warn, &text);
+        body["prev_quorum"] = before.into();
+        body["new_quorum"] = after.into();
+        let mut advisory = body.clone();
+        advisory["cluster"] = cx.settings.cluster.clone().into();
+        advisories::system("SERVER.META_RESCUE", "meta_rescue", advisory, cx);
     }
+    request.respond(response_type("meta_rescue_response"), outcome.err(), body, cx);
 }

@@ -1,14 +1,18 @@
 //! The meta leader's handling of requests that create, change and delete consumers.
+//!
+//! Invariant: a request is checked against the planned assignments, and one that is refused
+//! proposes nothing.
 
+use super::request::Request;
 use super::stream::find_peer;
 use crate::meta::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
 use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::Asset;
 use crate::meta::op::Op;
 use crate::meta::planner::{Departure, consumer_replicas};
-use crate::shard::api::router::Request;
+use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::meta::reconcile::propose_consumer_change;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::level;
 use jetstream::api::requests::{CreateConsumerRequest, PauseRequest};
@@ -21,134 +25,78 @@ use jetstream::stream::sourcing::names;
 use jetstream::util::time::DateTime;
 use std::time::Duration;
 
-impl ClusterState {
-    /// The assignment of a consumer, proposals in flight included, without the request that made it.
-    pub(crate) fn planned_consumer(
-        &self,
-        account: &str,
-        stream: &str,
-        name: &str,
-    ) -> Result<ConsumerAssignment, ApiError> {
-        let stream =
-            self.meta.planned().stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
-        let found = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
-        Ok(ConsumerAssignment { reply: String::new(), state: None, ..(**found).clone() })
+/// The meta leader's work on one request about a consumer of `stream`.
+pub(super) struct ConsumerApi<'a> {
+    request: &'a Request<'a>,
+    stream: &'a str,
+}
+
+impl<'a> ConsumerApi<'a> {
+    pub fn new(request: &'a Request<'a>, stream: &'a str) -> ConsumerApi<'a> {
+        ConsumerApi { request, stream }
     }
 
-    pub(crate) fn create_consumer(
-        &mut self,
-        stream: &str,
+    pub fn create(
+        &self,
         body: CreateConsumerRequest,
-        request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
+        let ConsumerApi { request, stream } = *self;
         let account = &request.account;
-        let parent = self.planned_stream(account, stream)?;
+        let parent = cx.meta.planned_stream(account, stream)?;
         if body.config.is_internal() {
             check_identity(&parent, request)?;
         }
-        let (name, config) =
-            match cx.services().plan_consumer(self.meta.planned(), account, body)? {
-                PlannedConsumer::There(name) => (name, None),
-                PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
-            };
-        let assignment = match (self.planned_consumer(account, stream, &name), config) {
+        let (name, config) = match cx.engine.context(cx.now, cx.out).plan_consumer(
+            cx.meta.planned(),
+            account,
+            body,
+        )? {
+            PlannedConsumer::There(name) => (name, None),
+            PlannedConsumer::Wanted(name, config) => (name, Some(*config)),
+        };
+        let assignment = match (cx.meta.planned_consumer(account, stream, &name), config) {
             (Ok(old), config) => {
-                self.check_available(&asset(account, stream, Some(&name)))?;
+                cx.meta.check_available(&asset(account, stream, Some(&name)), cx.nodes)?;
                 match config {
                     Some(config) if takes_away_deliveries(&old, &config, cx) => {
                         return Err(ErrorKind::ConsumerNameExist.into());
                     }
-                    Some(config) => self.reconfigure_consumer(&parent, old, config)?,
+                    Some(config) => reconfigure_consumer(&parent, old, config, cx)?,
                     None => old,
                 }
             }
             (Err(_), Some(config)) => {
-                let found = self.meta.planned().stream(account, stream);
+                let found = cx.meta.planned().stream(account, stream);
                 if let Some(reason) = found.and_then(|stream| stream.offline_reason()) {
                     return Err(ErrorKind::StreamOfflineReason.with(reason));
                 }
-                let group = self.plan_without_loads(|p| p.consumer_group(&parent, &config))?;
+                let group = cx.plan_without_loads(|p| p.consumer_group(&parent, &config))?;
                 let (client, created) = (request.client.clone(), cx.now.to_date_time());
                 ConsumerAssignment::new(client, created, stream, &name, config, group)
             }
             (Err(error), None) => return Err(error),
         };
-        self.propose_consumer_change(requested_by(assignment, request), cx);
+        propose_consumer_change(requested_by(assignment, request), cx);
         Ok(())
     }
 
-    fn reconfigure_consumer(
-        &mut self,
-        stream: &StreamAssignment,
-        mut old: ConsumerAssignment,
-        config: ConsumerConfig,
-    ) -> Result<ConsumerAssignment, ApiError> {
-        let replicas = consumer_replicas(&config, &stream.stream.config);
-        if replicas != consumer_replicas(&old.consumer.config, &stream.stream.config) {
-            old.group =
-                self.plan_without_loads(|p| p.resize_consumer(stream, &old.group, replicas, None))?;
-        }
-        Ok(ConsumerAssignment { consumer: Proposed::new(config), ..old })
-    }
-
-    pub(crate) fn delete_consumer(
-        &mut self,
-        stream: &str,
-        consumer: &str,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<(), ApiError> {
-        let mut assignment = self.planned_consumer(&request.account, stream, consumer)?;
+    pub fn delete(&self, consumer: &str, cx: &mut ClusterContext<'_>) -> Result<(), ApiError> {
+        let ConsumerApi { request, stream } = *self;
+        let mut assignment = cx.meta.planned_consumer(&request.account, stream, consumer)?;
         assignment.client.clone_from(&request.client);
-        self.propose(Op::RemoveConsumer(requested_by(assignment, request)), cx);
+        cx.propose(Op::RemoveConsumer(requested_by(assignment, request)));
         Ok(())
     }
 
-    /// Assigns a consumer of a backup that a Go server has restored. The request may be repeated.
-    pub(crate) fn assign_restored_consumer(
-        &mut self,
-        request: ConsumerRequest,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let asset = request.asset.clone();
-        let Ok(stream) = self.planned_stream(&asset.account, &asset.stream) else { return };
-        if self.meta.planned().has(&asset) {
-            return;
-        }
-        let assignment = request.into_assignment(|config| {
-            let group = self.plan_without_loads(|planner| planner.consumer_group(&stream, config));
-            group.map_err(|error| error.to_string())
-        });
-        match assignment {
-            Ok(assignment) => self.propose(Op::AssignConsumer(assignment), cx),
-            Err(error) => cx.out.log(Level::Warn, &format!("Could not restore {asset}: {error}")),
-        }
-    }
-
-    /// Removes a consumer that a Go server has found inactive, unless another one has taken its name.
-    pub(crate) fn remove_inactive_consumer(
-        &mut self,
-        request: &ConsumerRequest,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Asset { account, stream, consumer: Some(name) } = &request.asset else { return };
-        if let Ok(found) = self.planned_consumer(account, stream, name)
-            && found.created.to_timestamp() == request.created.to_timestamp()
-        {
-            self.propose(Op::RemoveConsumer(found), cx);
-        }
-    }
-
-    pub(crate) fn propose_pause(
-        &mut self,
-        stream: &str,
+    pub fn pause(
+        &self,
         consumer: &str,
         body: &PauseRequest,
-        request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<Paused, ApiError> {
-        let old = self.planned_consumer(&request.account, stream, consumer)?;
+        let ConsumerApi { request, stream } = *self;
+        let old = cx.meta.planned_consumer(&request.account, stream, consumer)?;
         if let Some(reason) = old.consumer.unsupported() {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
@@ -165,32 +113,31 @@ impl ClusterState {
             pause_remaining: i64::try_from(left.as_nanos()).unwrap_or(i64::MAX),
         };
         let new = ConsumerAssignment { consumer: Proposed::new(config), ..old };
-        self.propose(Op::AssignConsumer(new), cx);
+        cx.propose(Op::AssignConsumer(new));
         Ok(paused)
     }
 
     /// `CONSUMER.PEER.REMOVE` and `CONSUMER.PEER.EVACUATE`: another peer of the stream takes one's place.
-    pub(crate) fn remove_consumer_peer(
-        &mut self,
-        stream: &str,
+    pub fn remove_peer(
+        &self,
         consumer: &str,
         peer: Result<String, ApiError>,
         call: &Call<'_>,
-        request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let parent = self.planned_stream(&request.account, stream)?;
-        let old = self.planned_consumer(&request.account, stream, consumer)?;
+        let ConsumerApi { request, stream } = *self;
+        let parent = cx.meta.planned_stream(&request.account, stream)?;
+        let old = cx.meta.planned_consumer(&request.account, stream, consumer)?;
         let peer = find_peer(&old.group, &peer?)?;
         let departure = match call {
             Call::Consumer { call: ConsumerCall::PeerRemove, .. } => Departure::Remove,
             _ => Departure::Evacuate,
         };
         let group =
-            self.plan_without_loads(|p| p.replace_consumer_peer(&parent, &old, peer, departure));
+            cx.plan_without_loads(|p| p.replace_consumer_peer(&parent, &old, peer, departure));
         let group = group.map_err(|_| ErrorKind::PeerRemap)?;
-        self.propose_consumer_change(ConsumerAssignment { group, ..old }, cx);
-        self.reply_success(call, request, Ok(()), cx);
+        propose_consumer_change(ConsumerAssignment { group, ..old }, cx);
+        request.reply_success(call, Ok(()), cx);
         Ok(())
     }
 }
@@ -222,4 +169,45 @@ fn takes_away_deliveries(
 /// Adds the request's subject and reply subject to the assignment, so that the consumer's leader can answer.
 fn requested_by(assignment: ConsumerAssignment, request: &Request<'_>) -> ConsumerAssignment {
     ConsumerAssignment { subject: request.subject.to_owned(), reply: request.reply(), ..assignment }
+}
+
+fn reconfigure_consumer(
+    stream: &StreamAssignment,
+    mut old: ConsumerAssignment,
+    config: ConsumerConfig,
+    cx: &mut ClusterContext<'_>,
+) -> Result<ConsumerAssignment, ApiError> {
+    let replicas = consumer_replicas(&config, &stream.stream.config);
+    if replicas != consumer_replicas(&old.consumer.config, &stream.stream.config) {
+        old.group =
+            cx.plan_without_loads(|p| p.resize_consumer(stream, &old.group, replicas, None))?;
+    }
+    Ok(ConsumerAssignment { consumer: Proposed::new(config), ..old })
+}
+
+/// Assigns a consumer of a backup that a Go server has restored. The request may be repeated.
+pub(crate) fn assign_restored_consumer(request: ConsumerRequest, cx: &mut ClusterContext<'_>) {
+    let asset = request.asset.clone();
+    let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
+    if cx.meta.planned().has(&asset) {
+        return;
+    }
+    let assignment = request.into_assignment(|config| {
+        let group = cx.plan_without_loads(|planner| planner.consumer_group(&stream, config));
+        group.map_err(|error| error.to_string())
+    });
+    match assignment {
+        Ok(assignment) => cx.propose(Op::AssignConsumer(assignment)),
+        Err(error) => cx.out.log(Level::Warn, &format!("Could not restore {asset}: {error}")),
+    }
+}
+
+/// Removes a consumer that a Go server has found inactive, unless another one has taken its name.
+pub(crate) fn remove_inactive_consumer(request: &ConsumerRequest, cx: &mut ClusterContext<'_>) {
+    let Asset { account, stream, consumer: Some(name) } = &request.asset else { return };
+    if let Ok(found) = cx.meta.planned_consumer(account, stream, name)
+        && found.created.to_timestamp() == request.created.to_timestamp()
+    {
+        cx.propose(Op::RemoveConsumer(found));
+    }
 }

@@ -2,12 +2,13 @@
 //!
 //! The requests of all accounts share the queues of a cluster's shards, and their cost grows with the
 //! size of the configurations in them. Refusing a request costs next to nothing.
+//!
+//! Invariant: an account is refused only for what it has spent itself.
 
 use crate::meta::Assignments;
 use crate::raft::Time;
 use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::limits::MAX_PAGE_BYTES;
-use jetstream::api::limits::check_request_size;
+use jetstream::api::limits::{MAX_PAGE_BYTES, check_request_size};
 use jetstream::api::subjects::{Call, ConsumerCall, StreamCall};
 use std::collections::BTreeMap;
 
@@ -81,5 +82,19 @@ impl LargeRequests {
         }
         *until += Time::from_micros(bytes as u64);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_account_that_has_spent_its_burst_waits_and_others_do_not() {
+        let mut budgets = LargeRequests::default();
+        let mut spend = |account, bytes, now| budgets.spend(account, bytes, "", now).is_ok();
+        assert_eq!((0..10).filter(|_| spend("A", 1_000_000, Time::ZERO)).count(), 4);
+        assert!(spend("A", MAX_SMALL_BYTES, Time::ZERO) && spend("B", 1_000_000, Time::ZERO));
+        assert!(spend("A", 1_000_000, Time::from_secs(1)));
     }
 }

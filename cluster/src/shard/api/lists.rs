@@ -2,13 +2,17 @@
 //!
 //! The meta leader knows which assets exist, and asks each asset's leader for its info. Assets whose info does not
 //! arrive in time are listed as missing.
+//!
+//! Invariant: each list is answered once, at the latest after the timeout.
 
-use super::router::{Request, RequestInfo};
+use super::request::{Request, RequestInfo};
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::Index;
+use crate::shard::ClusterContext;
+use crate::shard::assets::Assets;
 use crate::shard::control::asset;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::monitor::info::{peer_info, show_asset};
 use bytes::Bytes;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::PageRequest;
@@ -20,7 +24,6 @@ use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing, StreamEntry};
 use jetstream::types::StreamState;
 use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -114,71 +117,26 @@ impl Lists {
     pub fn deadline(&self) -> Option<Time> {
         self.pending.values().map(|list| list.until).min()
     }
-}
 
-impl ClusterState {
-    /// The names of the streams that a request asks for, sorted.
-    fn stream_names(&self, requested: &PageRequest, request: &Request<'_>) -> Vec<String> {
-        let collides =
-            |own: &String| subjects_collide(own.as_bytes(), requested.subject.as_bytes());
-        let streams = self.meta.assignments().streams(&request.account);
-        let configs = streams.map(|stream| &stream.assignment.stream.config);
-        let wanted = configs
-            .filter(|config| requested.subject.is_empty() || config.subjects.iter().any(collides));
-        wanted.map(|config| config.name.clone()).collect()
-    }
-
-    /// The names of a stream's consumers, sorted, if the stream exists.
-    fn consumer_names(&self, stream: &str, request: &Request<'_>) -> Option<Vec<String>> {
-        let found = self.meta.assignments().stream(&request.account, stream)?;
-        Some(found.consumers.keys().cloned().collect())
-    }
-
-    pub(crate) fn name_streams(
-        &self,
-        requested: &PageRequest,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let names = self.stream_names(requested, request);
-        let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
-        let names = StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) };
-        self.respond(Call::StreamNames.response_type(), request, None, names, cx);
-    }
-
-    pub(crate) fn name_consumers(
-        &self,
-        stream: &str,
-        requested: &PageRequest,
-        request: &Request<'_>,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<(), ApiError> {
-        let names = self.consumer_names(stream, request).ok_or(ErrorKind::StreamNotFound)?;
-        let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
-        let kind = Call::Stream { stream, call: StreamCall::ConsumerNames }.response_type();
-        self.respond(kind, request, None, ConsumerNames { page, consumers: part.to_vec() }, cx);
-        Ok(())
-    }
-
-    pub(crate) fn list_streams(
+    pub fn list_streams(
         &mut self,
         requested: &PageRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let named = (self.stream_names(requested, request), requested);
+        let named = (stream_names(requested, request, cx), requested);
         let asset = |name: &str| asset(&request.account, name, None);
         self.list(Call::StreamList, "streams", named, request, &asset, cx)
     }
 
-    pub(crate) fn list_consumers(
+    pub fn list_consumers(
         &mut self,
         stream: &str,
         requested: &PageRequest,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        let named = (self.consumer_names(stream, request).unwrap_or_default(), requested);
+        let named = (consumer_names(stream, request, cx).unwrap_or_default(), requested);
         let asset = |name: &str| asset(&request.account, stream, Some(name));
         let call = Call::Stream { stream, call: StreamCall::ConsumerList };
         self.list(call, "consumers", named, request, &asset, cx)
@@ -193,12 +151,12 @@ impl ClusterState {
         asset: &dyn Fn(&str) -> Asset,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
-        self.lists.check_room(&request.account)?;
+        self.check_room(&request.account)?;
         let (mut page, part) = Page::of(&names, requested.offset, LIST_LIMIT);
         if part.is_empty() {
             page.total = 0;
         }
-        let (assignments, account) = (self.meta.assignments(), &request.account);
+        let (assignments, account) = (cx.meta.assignments(), &request.account);
         let bytes = if let Call::Stream { stream, .. } = call {
             let found = part.iter().filter_map(|name| assignments.consumer(account, stream, name));
             page.fit(found.map(|found| &found.consumer.config))
@@ -207,8 +165,8 @@ impl ClusterState {
             page.fit(found.map(|found| &found.assignment.stream.config))
         };
         let part = part.get(..page.limit).unwrap_or(part);
-        self.lists.last += 1;
-        let id = self.lists.last;
+        self.last += 1;
+        let id = self.last;
         let mut list = Pending {
             request: request.message.clone(),
             client: request.info.clone(),
@@ -223,19 +181,19 @@ impl ClusterState {
             bytes: bytes.max(MIN_LIST_BYTES),
             account: request.account.clone(),
         };
-        let inbox = format!("{}{id}", self.lists.prefix);
-        let system = self.settings.system_account.clone();
+        let inbox = format!("{}{id}", self.prefix);
+        let system = cx.settings.system_account.clone();
         for name in part {
             let asset = asset(name);
-            if let Some(reason) = self.offline_reason(&asset) {
+            if let Some(reason) = offline_reason(&asset, cx) {
                 list.offline.insert(name.clone(), reason);
                 list.found.insert(name.clone(), None);
                 continue;
             }
             let mut known = None;
-            if self.check_available(&asset).is_err() {
+            if cx.meta.check_available(&asset, cx.nodes).is_err() {
                 list.unreachable.push(name.clone());
-                known = self.assigned_info(&asset, cx.now).map(Bytes::from);
+                known = assigned_info(&asset, cx).map(Bytes::from);
             }
             if known.is_none() {
                 list.missing += 1;
@@ -252,105 +210,20 @@ impl ClusterState {
             }
             list.found.insert(name.clone(), known);
         }
-        if list.missing == 0 || self.lists.pending.len() >= MAX_LISTS {
-            self.end_list(list, cx);
+        if list.missing == 0 || self.pending.len() >= MAX_LISTS {
+            end_list(list, cx);
         } else {
-            self.lists.pending.insert(id, list);
+            self.pending.insert(id, list);
         }
         Ok(())
     }
 
-    fn offline_reason(&self, asset: &Asset) -> Option<String> {
-        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
-        match &asset.consumer {
-            None => stream.offline_reason(),
-            Some(name) => stream.consumer_offline_reason(stream.consumers.get(name)?),
-        }
-    }
-
-    /// The info of an asset that no server can answer for: its assignment, and no state.
-    fn assigned_info(&self, asset: &Asset, now: Timestamp) -> Option<Vec<u8>> {
-        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
-        let (mut info, group) = match &asset.consumer {
-            None => {
-                let state = StreamState {
-                    consumers: stream.consumers.len() as u64,
-                    ..StreamState::default()
-                };
-                let found = &stream.assignment;
-                (
-                    json!({ "config": found.stream.config, "created": found.created, "state": state }),
-                    &found.group,
-                )
-            }
-            Some(name) => {
-                let found = stream.consumers.get(name)?;
-                let start = json!({ "consumer_seq": 0, "stream_seq": 0 });
-                let info = json!({
-                    "stream_name": asset.stream, "name": name, "created": found.created,
-                    "config": found.consumer.config, "delivered": start, "ack_floor": start,
-                    "num_ack_pending": 0, "num_redelivered": 0, "num_waiting": 0, "num_pending": 0,
-                });
-                (info, &found.group)
-            }
-        };
-        info["ts"] = json!(now);
-        info["cluster"] = json!(ClusterInfo {
-            name: group.cluster.clone(),
-            raft_group: group.name.clone(),
-            replicas: group.peers.iter().map(|peer| self.peer_info(*peer)).collect(),
-            ..ClusterInfo::default()
-        });
-        Some(info.to_string().into_bytes())
-    }
-
-    /// The info of an asset, if this server leads it or its stream has no leader.
-    fn info_of(&mut self, asset: &Asset, cx: &mut ClusterContext<'_>) -> Option<Vec<u8>> {
-        let stands_in = asset.consumer.is_none() && self.is_leaderless_member(asset, cx);
-        if !self.serves_reads(asset, cx) && !stands_in {
-            return None;
-        }
-        self.show_asset(asset, None, cx);
-        let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
-        match &asset.consumer {
-            None => cx.with_stream(stream, StreamEntry::listed_stream)?,
-            Some(name) => {
-                let id = cx.engine.hosted_consumer(stream, name)?;
-                cx.with_stream(id, |it, cx| it.listed_consumer(id, cx))?
-            }
-        }
-    }
-
-    /// Answers the meta leader's request for an asset's info, which it needs for a list.
-    pub(crate) fn info_requested(
-        &mut self,
-        subject: &str,
-        message: &Incoming,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let asset = match *subject.split('.').collect::<Vec<_>>() {
-            ["$JSC", "SI", account, stream] => asset(account, stream, None),
-            ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
-            _ => return,
-        };
-        let request: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
-        if request.get("state") == Some(&Value::Bool(true)) {
-            // A Go leader asks all replicas for this before it finishes a change of peers.
-            if let Some(state) = self.complete_state(&asset, Index(1), cx) {
-                let report = serde_json::json!({ "peer": self.own.to_string(), "state": state });
-                self.send_response(&message.reply, report.to_string().as_bytes(), cx);
-            }
-        } else if let Some(json) = self.info_of(&asset, cx) {
-            self.send_response(&message.reply, &json, cx);
-        }
-    }
-
     /// Adds a received answer to its list.
-    pub(crate) fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
-        let number = message.subject.strip_prefix(self.lists.prefix.as_bytes());
+    pub fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
+        let number = message.subject.strip_prefix(self.prefix.as_bytes());
         let number = number.and_then(|number| std::str::from_utf8(number).ok()?.parse().ok());
         let Some(id) = number else { return };
-        let Some(list) = self.lists.pending.get_mut(&id) else { return };
+        let Some(list) = self.pending.get_mut(&id) else { return };
         let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
         let name = if list.assets == "streams" { &named.config.name } else { &named.name };
         if let Some(found @ None) =
@@ -359,59 +232,180 @@ impl ClusterState {
             *found = Some(message.payload.clone());
             list.missing -= 1;
             if list.missing == 0
-                && let Some(list) = self.lists.pending.remove(&id)
+                && let Some(list) = self.pending.remove(&id)
             {
-                self.end_list(list, cx);
+                end_list(list, cx);
             }
         }
     }
 
-    pub(crate) fn tick_lists(&mut self, cx: &mut ClusterContext<'_>) {
-        while let Some((id, _)) = self.lists.pending.iter().find(|(_, list)| list.until <= cx.time)
-        {
+    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        while let Some((id, _)) = self.pending.iter().find(|(_, list)| list.until <= cx.time) {
             let id = *id;
-            if let Some(list) = self.lists.pending.remove(&id) {
+            if let Some(list) = self.pending.remove(&id) {
                 let what = if list.assets == "streams" { "stream" } else { "consumer" };
                 let text =
                     format!("Did not receive all {what} info results for {:?}", list.account);
                 cx.out.log(Level::Warn, &text);
-                self.end_list(list, cx);
+                end_list(list, cx);
             }
         }
     }
+}
 
-    fn end_list(&mut self, list: Pending, cx: &mut ClusterContext<'_>) {
-        let Pending {
-            request,
-            client,
-            kind,
-            assets,
-            page,
-            found,
-            offline,
-            unreachable,
-            account,
-            ..
-        } = list;
-        let is_missing =
-            |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
-        let missing: Vec<String> = found.iter().filter_map(is_missing).chain(unreachable).collect();
-        let empty: List<EmptyBody> = List::empty(assets);
-        let json = Response { kind, error: None, body: List { page, missing, offline, ..empty } }
-            .to_json();
-        let found: Vec<Bytes> = found.into_values().flatten().collect();
-        let json = with_assets(&json, assets, &found);
-        self.send_response(&request.reply, &json, cx);
-        let replied = CompletedRequest {
-            account: &account,
-            subject: &String::from_utf8_lossy(&request.subject),
-            request: &request.payload,
-            response: &json,
-            is_error: false,
-            requester: &RequestInfo(&client),
-        };
-        cx.services().record_response(&replied);
+/// The names of the streams that a request asks for, sorted.
+fn stream_names(
+    requested: &PageRequest,
+    request: &Request<'_>,
+    cx: &ClusterContext<'_>,
+) -> Vec<String> {
+    let collides = |own: &String| subjects_collide(own.as_bytes(), requested.subject.as_bytes());
+    let streams = cx.meta.assignments().streams(&request.account);
+    let configs = streams.map(|stream| &stream.assignment.stream.config);
+    let wanted = configs
+        .filter(|config| requested.subject.is_empty() || config.subjects.iter().any(collides));
+    wanted.map(|config| config.name.clone()).collect()
+}
+
+/// The names of a stream's consumers, sorted, if the stream exists.
+fn consumer_names(
+    stream: &str,
+    request: &Request<'_>,
+    cx: &ClusterContext<'_>,
+) -> Option<Vec<String>> {
+    let found = cx.meta.assignments().stream(&request.account, stream)?;
+    Some(found.consumers.keys().cloned().collect())
+}
+
+pub(crate) fn name_streams(
+    requested: &PageRequest,
+    request: &Request<'_>,
+    cx: &mut ClusterContext<'_>,
+) {
+    let names = stream_names(requested, request, cx);
+    let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
+    let names = StreamNames { page, streams: (!part.is_empty()).then(|| part.to_vec()) };
+    request.respond(Call::StreamNames.response_type(), None, names, cx);
+}
+
+pub(crate) fn name_consumers(
+    stream: &str,
+    requested: &PageRequest,
+    request: &Request<'_>,
+    cx: &mut ClusterContext<'_>,
+) -> Result<(), ApiError> {
+    let names = consumer_names(stream, request, cx).ok_or(ErrorKind::StreamNotFound)?;
+    let (page, part) = Page::of(&names, requested.offset, NAMES_LIMIT);
+    let kind = Call::Stream { stream, call: StreamCall::ConsumerNames }.response_type();
+    request.respond(kind, None, ConsumerNames { page, consumers: part.to_vec() }, cx);
+    Ok(())
+}
+
+fn offline_reason(asset: &Asset, cx: &ClusterContext<'_>) -> Option<String> {
+    let stream = cx.meta.assignments().stream(&asset.account, &asset.stream)?;
+    match &asset.consumer {
+        None => stream.offline_reason(),
+        Some(name) => stream.consumer_offline_reason(stream.consumers.get(name)?),
     }
+}
+
+/// The info of an asset that no server can answer for: its assignment, and no state.
+fn assigned_info(asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
+    let stream = cx.meta.assignments().stream(&asset.account, &asset.stream)?;
+    let (mut info, group) = match &asset.consumer {
+        None => {
+            let state =
+                StreamState { consumers: stream.consumers.len() as u64, ..StreamState::default() };
+            let found = &stream.assignment;
+            (
+                json!({ "config": found.stream.config, "created": found.created, "state": state }),
+                &found.group,
+            )
+        }
+        Some(name) => {
+            let found = stream.consumers.get(name)?;
+            let start = json!({ "consumer_seq": 0, "stream_seq": 0 });
+            let info = json!({
+                "stream_name": asset.stream, "name": name, "created": found.created,
+                "config": found.consumer.config, "delivered": start, "ack_floor": start,
+                "num_ack_pending": 0, "num_redelivered": 0, "num_waiting": 0, "num_pending": 0,
+            });
+            (info, &found.group)
+        }
+    };
+    info["ts"] = json!(cx.now);
+    info["cluster"] = json!(ClusterInfo {
+        name: group.cluster.clone(),
+        raft_group: group.name.clone(),
+        replicas: group.peers.iter().map(|peer| peer_info(*peer, cx.nodes)).collect(),
+        ..ClusterInfo::default()
+    });
+    Some(info.to_string().into_bytes())
+}
+
+/// The info of an asset, if this server leads it or its stream has no leader.
+fn info_of(asset: &Asset, assets: &Assets, cx: &mut ClusterContext<'_>) -> Option<Vec<u8>> {
+    let stands_in = asset.consumer.is_none() && assets.is_leaderless_member(asset, cx);
+    if !assets.serves_reads(asset, cx) && !stands_in {
+        return None;
+    }
+    show_asset(asset, None, assets, cx);
+    let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
+    match &asset.consumer {
+        None => cx.with_stream(stream, StreamEntry::listed_stream)?,
+        Some(name) => {
+            let id = cx.engine.hosted_consumer(stream, name)?;
+            cx.with_stream(id, |it, cx| it.listed_consumer(id, cx))?
+        }
+    }
+}
+
+/// Answers the meta leader's request for an asset's info, which it needs for a list.
+pub(crate) fn info_requested(
+    subject: &str,
+    message: &Incoming,
+    assets: &Assets,
+    cx: &mut ClusterContext<'_>,
+) {
+    let asset = match *subject.split('.').collect::<Vec<_>>() {
+        ["$JSC", "SI", account, stream] => asset(account, stream, None),
+        ["$JSC", "CI", account, stream, name] => asset(account, stream, Some(name)),
+        _ => return,
+    };
+    let request: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+    if request.get("state") == Some(&Value::Bool(true)) {
+        // A Go leader asks all replicas for this before it finishes a change of peers.
+        if let Some(state) = assets.replicas().complete_state(&asset, Index(1), cx) {
+            let report = serde_json::json!({ "peer": cx.own.to_string(), "state": state });
+            cx.send_response(&message.reply, report.to_string().as_bytes());
+        }
+    } else if let Some(json) = info_of(&asset, assets, cx) {
+        cx.send_response(&message.reply, &json);
+    }
+}
+
+fn end_list(list: Pending, cx: &mut ClusterContext<'_>) {
+    let Pending {
+        request, client, kind, assets, page, found, offline, unreachable, account, ..
+    } = list;
+    let is_missing =
+        |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
+    let missing: Vec<String> = found.iter().filter_map(is_missing).chain(unreachable).collect();
+    let empty: List<EmptyBody> = List::empty(assets);
+    let json =
+        Response { kind, error: None, body: List { page, missing, offline, ..empty } }.to_json();
+    let found: Vec<Bytes> = found.into_values().flatten().collect();
+    let json = with_assets(&json, assets, &found);
+    cx.send_response(&request.reply, &json);
+    let replied = CompletedRequest {
+        account: &account,
+        subject: &String::from_utf8_lossy(&request.subject),
+        request: &request.payload,
+        response: &json,
+        is_error: false,
+        requester: &RequestInfo(&client),
+    };
+    cx.engine_context().record_response(&replied);
 }
 
 /// Splices the assets' JSON into an empty list response.

@@ -6,5 +6,6 @@ pub(crate) mod large_requests;
 pub(crate) mod lists;
 pub(crate) mod relay;
 pub(crate) mod remote_consumers;
+pub(crate) mod request;
 pub(crate) mod router;
 pub(crate) mod stream;

@@ -7,6 +7,9 @@
 //! The reply to a creation travels in the system account and the interest of the new stream or consumer in the
 //! client's, over another connection. The reply waits here for that interest, or the client's first publish would
 //! find no responders.
+//!
+//! Invariant: a client gets at most one reply to a request, and no account displaces the requests
+//! of another.
 
 use crate::raft::Time;
 use crate::shard::Settings;

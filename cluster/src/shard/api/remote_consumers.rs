@@ -86,3 +86,23 @@ impl RemoteConsumers {
         wanted.iter().map(backup).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_consumer_with_pending_messages_is_backed_up_at_its_ack_floor() {
+        let mut remote = RemoteConsumers::new("inbox".to_owned());
+        for (subject, name, pending) in
+            [("inbox", "idle", 0), ("inbox", "busy", 1), ("other", "x", 0)]
+        {
+            let pair = |at: u64| serde_json::json!({ "consumer_seq": at, "stream_seq": at });
+            let info = serde_json::json!({ "name": name, "delivered": pair(9), "ack_floor": pair(4), "num_ack_pending": pending });
+            remote.received(subject, info.to_string().as_bytes());
+        }
+        let is_at_floor =
+            |name: &str| remote.states.get(name).map(|it| it.delivered == it.ack_floor);
+        assert_eq!(["idle", "busy", "x"].map(is_at_floor), [Some(false), Some(true), None]);
+    }
+}

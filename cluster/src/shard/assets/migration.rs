@@ -3,20 +3,23 @@
 //! [`convergence`] finds the next step; this module gives it the facts and takes the step. A new peer confirms
 //! a stream's snapshot in the RAFT log before it has fetched the messages that the snapshot stands for, so the
 //! leader asks each peer whether it has them on disk before any other peer may leave.
+//!
+//! Invariant: each migrating group is in the schedule once, at the earliest time that was asked
+//! for.
 
+use super::registry::{Registry, Replicated};
 use super::scale_down_marker::ScaleDownMarker;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::{self, Asset, Kind, Member, Reconcile, Step, View};
 use crate::meta::group::{Group, peer_of};
 use crate::meta::op::Op;
-use crate::meta::planner::consumer_replicas;
 use crate::raft::Time;
 use crate::raft::types::{Index, PeerId, Term};
-use crate::shard::{ClusterContext, ClusterState, is_over_after};
+use crate::shard::control::asset;
+use crate::shard::replica::Replicas;
+use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::responses::MigrationStatus;
 use jetstream::shard::{AssetId, ClientId, GroupId, Incoming, Level, Outgoing};
-use jetstream::stream::Stream;
-use jetstream::types::StreamState;
 use jetstream::util::random::Random;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -31,7 +34,7 @@ const REPEAT: Time = Time::from_millis(500);
 /// How long a peer's confirmation that it has the messages is valid, and how long a RAFT response counts as online.
 const RECENT: Time = Time::from_secs(3);
 /// Our servers answer here whether their replica is complete; Go servers are asked for `HEALTHZ` or `RAFTZ`.
-const CHECK_PREFIX: &str = "$JSC.STORED.";
+pub(crate) const CHECK_PREFIX: &str = "$JSC.STORED.";
 
 #[derive(Default)]
 struct Migration {
@@ -61,7 +64,7 @@ pub(crate) struct Migrations {
     /// Groups whose preparation found no task free. The end of a task checks the next one at once.
     unprepared: BTreeSet<GroupId>,
     /// The prefix of the subjects on which peers answer.
-    pub inbox: String,
+    inbox: String,
 }
 
 /// A request to check whether a replica is complete. Its first two fields also form a `HEALTHZ` request.
@@ -123,74 +126,83 @@ impl Migrations {
     pub fn status(&self, id: GroupId) -> Option<&MigrationStatus> {
         self.groups.get(&id)?.status.as_ref()
     }
-}
-
-impl ClusterState {
-    /// The assigned group of an asset, and the number of replicas that it should have.
-    pub(crate) fn assigned_group(&self, asset: &Asset) -> Option<(&Group, usize)> {
-        let stream = self.meta.assignments().stream(&asset.account, &asset.stream)?;
-        let parent = &stream.assignment;
-        let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
-        let consumer = stream.consumers.get(name)?;
-        // The meta leader tells a consumer where to go when its stream changes.
-        let waits = parent.group.desired.is_some()
-            && consumer.group.desired.is_none()
-            && !self.follows_in_the_old_way(consumer, parent);
-        let replicas = consumer_replicas(&consumer.consumer.config, &parent.stream.config);
-        Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
+    /// The prefix of the subjects on which peers answer.
+    pub fn inbox(&self) -> &str {
+        &self.inbox
     }
 
-    /// Whether a server is a Go server of version 2.15 or later.
-    pub(crate) fn is_new_go_server(&self, peer: PeerId, cx: &mut ClusterContext<'_>) -> bool {
-        let subject = format!("{CHECK_PREFIX}{peer}");
-        peer != self.own
-            && !self.is_old(peer)
-            && !cx.out.has_interest(&self.settings.system_account, subject.as_bytes())
+    /// Handles a peer's reply to a check. `source` is what follows the inbox in its subject.
+    pub fn peer_replied(&mut self, source: &str, payload: &[u8], cx: &ClusterContext<'_>) {
+        let response: Value = serde_json::from_slice(payload).unwrap_or_default();
+        if let Some((id, peer)) = source.split_once('.')
+            && let (Ok(id), Some(peer)) = (id.parse().map(GroupId::new), peer_of(peer))
+            && let Some(migration) = self.groups.get_mut(&id)
+            && let Some(raft) = cx.groups.raft(id)
+        {
+            if says_complete(&response, raft.log_start().index, raft.last().index) {
+                migration.complete.insert(peer, cx.time);
+            } else {
+                migration.complete.remove(&peer);
+            }
+        }
     }
 
-    pub(crate) fn tick_migrations(&mut self, cx: &mut ClusterContext<'_>) {
+    /// Takes the next step of each group that is due.
+    pub fn tick(
+        &mut self,
+        registry: &Registry,
+        replicas: &mut Replicas,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let mut served = 0;
-        while let Some((at, id)) = self.control.migrations.due.first().copied()
+        while let Some((at, id)) = self.due.first().copied()
             && at <= cx.time
             && !is_over_after(served, cx.out)
         {
             served += 1;
-            self.control.migrations.due.pop_first();
-            if self.migrate(id, cx) {
-                self.control.migrations.schedule(id, cx.time + INTERVAL);
+            self.due.pop_first();
+            if registry.get(id).is_some_and(|it| self.migrate(id, it, replicas, cx)) {
+                self.schedule(id, cx.time + INTERVAL);
             } else {
-                self.control.migrations.forget(id);
+                self.forget(id);
             }
         }
     }
 
     /// Takes a group's next migration step. Returns whether the group must be checked again.
-    fn migrate(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
-        let Some(replicated) = self.control.assets.get(id) else { return false };
-        let (asset, leads) = (replicated.asset.clone(), replicated.leads);
-        let assigned =
-            self.assigned_group(&asset).filter(|(group, _)| group.name == replicated.group);
-        let Some((group, replicas)) = assigned else { return false };
-        if self.meta.assignments().is_recovering() {
+    fn migrate(
+        &mut self,
+        id: GroupId,
+        replicated: &Replicated,
+        replicas: &mut Replicas,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let (asset, leads) = (&replicated.asset, replicated.leads);
+        let assigned = cx
+            .meta
+            .assigned_group(asset, cx.nodes)
+            .filter(|(group, _)| group.name == replicated.group);
+        let Some((group, wanted)) = assigned else { return false };
+        if cx.meta.assignments().is_recovering() {
             return false;
         }
         let Some((term, _)) = leads else {
             let removed = group.desired.iter().flat_map(|desired| &desired.removed);
             let removed: Vec<PeerId> = removed.copied().filter(|peer| !group.has(*peer)).collect();
-            return self.evict(id, &asset, &removed, cx);
+            return evict(id, asset, &removed, cx);
         };
-        let step = self.next_step(id, &asset, (group, replicas), term, cx.time);
+        let step = self.next_step(id, asset, (group, wanted), term, cx);
         if step == Step::Done {
             return false;
         }
         if asset.consumer.is_none() && matches!(step, Step::Wait(..)) {
-            self.check_peers(id, &asset, cx);
+            self.check_peers(id, asset, cx);
         }
         if let Step::Add(_) = step {
-            self.control.migrations.groups.entry(id).or_default().preparation = Preparation::No;
+            self.groups.entry(id).or_default().preparation = Preparation::No;
         }
-        let (kind, description) = self.take_step(id, &asset, step, cx);
-        if let Some(migration) = self.control.migrations.groups.get_mut(&id) {
+        let (kind, description) = self.take_step(id, replicated, step, replicas, cx);
+        if let Some(migration) = self.groups.get_mut(&id) {
             migration.status = Some(MigrationStatus { description, kind });
         }
         true
@@ -202,25 +214,26 @@ impl ClusterState {
         asset: &Asset,
         (group, replicas): (&Group, usize),
         term: Term,
-        now: Time,
+        cx: &ClusterContext<'_>,
     ) -> Step {
-        let stream = self.meta.assignments().stream(&asset.account, &asset.stream);
-        let (Some(raft), Some(stream)) = (self.groups.raft(id), stream) else { return Step::Done };
+        let now = cx.time;
+        let stream = cx.meta.assignments().stream(&asset.account, &asset.stream);
+        let (Some(raft), Some(stream)) = (cx.groups.raft(id), stream) else { return Step::Done };
         let progress = raft.replicas();
         let of = |peer: PeerId| progress.iter().find(|replica| replica.peer == peer);
         let silence = |peer: PeerId| of(peer).map(|replica| now.saturating_sub(replica.last_seen));
-        let complete = self.control.migrations.groups.get(&id).map(|found| &found.complete);
+        let complete = self.groups.get(&id).map(|found| &found.complete);
         let member = |peer: &PeerId| {
-            let (peer, is_own) = (*peer, *peer == self.own);
+            let (peer, is_own) = (*peer, *peer == cx.own);
             let lag = if is_own { 0 } else { of(peer).map_or(u64::MAX, |replica| replica.lag) };
             let said = complete.and_then(|complete| complete.get(&peer));
             let has_messages =
                 asset.consumer.is_some() || said.is_some_and(|at| now < *at + RECENT);
-            let responses =
-                self.nodes.is_online(peer) && silence(peer).is_some_and(|ago| ago < RECENT);
+            let responds =
+                cx.nodes.is_online(peer) && silence(peer).is_some_and(|ago| ago < RECENT);
             Member {
                 peer,
-                online: is_own || responses,
+                online: is_own || responds,
                 lag,
                 is_current: is_own || (lag == 0 && has_messages),
             }
@@ -233,22 +246,22 @@ impl ClusterState {
             consumers.extend(all.map(|(name, found)| (name.as_str(), &*found.group.peers)));
         }
         let view = View {
-            own: self.own,
+            own: cx.own,
             term: term.0,
             group,
             replicas,
             members: &members,
             is_changing: raft.membership_change_in_progress(),
             has_snapshot: raft.log_start().index > Index(0),
-            servers: self.meta_members(),
+            servers: cx.meta_members(),
             silence: &silence,
             kind: match asset.consumer {
                 None => Kind::Stream(&consumers),
                 Some(_) => Kind::Consumer(&stream.assignment.group.peers),
             },
         };
-        let has_old_server = self.shards.view.leader.is_some_and(|leader| self.is_old(leader))
-            || self.has_old_peer(&stream.assignment.group);
+        let has_old_server = cx.shards.view().leader.is_some_and(|leader| cx.nodes.is_old(leader))
+            || cx.nodes.has_old_peer(&stream.assignment.group);
         if group.desired.is_none() && has_old_server {
             convergence::next_without_desired_state(&view)
         } else {
@@ -260,8 +273,9 @@ impl ClusterState {
     fn take_step(
         &mut self,
         id: GroupId,
-        asset: &Asset,
+        group: &Replicated,
         step: Step,
+        replicas: &mut Replicas,
         cx: &mut ClusterContext<'_>,
     ) -> (&'static str, String) {
         let time = cx.time;
@@ -270,30 +284,30 @@ impl ClusterState {
             Step::Done => ("", String::new()),
             Step::Wait(kind, text) => (kind, text),
             Step::Snapshot => {
-                self.compact(id, cx);
+                replicas.compact(id, cx);
                 ("snapshot", "installing snapshot".to_owned())
             }
             Step::Add(peer) => {
-                self.groups
+                cx.groups
                     .call(id, time, cx.out, |raft, effects| raft.add_peer(peer, time, effects));
-                ("membership", format!("adding peer {}", self.nodes.name(peer)))
+                ("membership", format!("adding peer {}", cx.nodes.name(peer)))
             }
             Step::Remove(peer) => {
-                self.groups
+                cx.groups
                     .call(id, time, cx.out, |raft, effects| raft.remove_peer(peer, time, effects));
-                ("membership", format!("removing peer {}", self.nodes.name(peer)))
+                ("membership", format!("removing peer {}", cx.nodes.name(peer)))
             }
             Step::StepDown(to) => {
-                self.hand_over(id, to, cx);
+                replicas.hand_over(id, to, cx);
                 ("membership", "stepping down before removing ourselves".to_owned())
             }
             Step::Ask(_) | Step::Finish(_)
-                if !self.is_durable_without_log(id, asset, &step, cx) =>
+                if !self.is_durable_without_log(id, group, &step, cx) =>
             {
                 ("snapshot", "waiting to flush stream before finalizing R1 assignment".to_owned())
             }
             Step::Ask(_) | Step::Finish(_) => {
-                ("meta", self.request_step(id, asset, step, cx).to_owned())
+                ("meta", self.request_step(id, &group.asset, step, cx).to_owned())
             }
         }
     }
@@ -303,21 +317,23 @@ impl ClusterState {
     fn is_durable_without_log(
         &mut self,
         id: GroupId,
-        asset: &Asset,
+        group: &Replicated,
         step: &Step,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let ends_alone = match step {
-            Step::Ask(request) => request.matches && request.meta_peers == Some(vec![self.own]),
-            Step::Finish(peers) => *peers == [self.own],
+            Step::Ask(request) => request.matches && request.meta_peers == Some(vec![cx.own]),
+            Step::Finish(peers) => *peers == [cx.own],
             _ => false,
         };
-        let Some(group) = self.control.assets.get(id).filter(|_| ends_alone) else { return true };
-        let Some(migration) = self.control.migrations.groups.get_mut(&id) else { return false };
+        if !ends_alone {
+            return true;
+        }
+        let Some(migration) = self.groups.get_mut(&id) else { return false };
         if migration.preparation != Preparation::No {
             return migration.preparation == Preparation::Done;
         }
-        let (file, log) = (ScaleDownMarker::of(asset, cx.engine), group.group.clone());
+        let (file, log) = (ScaleDownMarker::of(&group.asset, cx.engine), group.group.clone());
         let has_task = match group.local {
             AssetId::Consumer(consumer) => cx
                 .with_stream(consumer, |it, cx| {
@@ -332,24 +348,23 @@ impl ClusterState {
         };
         if has_task {
             migration.preparation = Preparation::Running;
-            self.control.migrations.unprepared.remove(&id);
+            self.unprepared.remove(&id);
         } else {
-            self.control.migrations.unprepared.insert(id);
+            self.unprepared.insert(id);
         }
         false
     }
 
-    /// Handles the end of a task of [`ClusterState::is_durable_without_log`]. After a failure the next check tries again.
-    pub(crate) fn end_preparing(&mut self, id: GroupId, is_saved: bool, now: Time) {
-        let migrations = &mut self.control.migrations;
-        if let Some(next) = migrations.unprepared.pop_first() {
-            migrations.schedule(next, now);
+    /// Handles the end of a task of [`Migrations::is_durable_without_log`]. After a failure the next check tries again.
+    pub fn end_preparing(&mut self, id: GroupId, is_saved: bool, now: Time) {
+        if let Some(next) = self.unprepared.pop_first() {
+            self.schedule(next, now);
         }
-        let migration = migrations.groups.get_mut(&id);
+        let migration = self.groups.get_mut(&id);
         if let Some(migration) = migration.filter(|it| it.preparation == Preparation::Running) {
             migration.preparation = if is_saved { Preparation::Done } else { Preparation::No };
             if is_saved {
-                migrations.check_soon(id, now);
+                self.check_soon(id, now);
             }
         }
     }
@@ -371,7 +386,7 @@ impl ClusterState {
             }
             _ => "waiting for peer set to settle",
         };
-        let Some(migration) = self.control.migrations.groups.get_mut(&id) else { return status };
+        let Some(migration) = self.groups.get_mut(&id) else { return status };
         if migration
             .requested
             .as_ref()
@@ -386,142 +401,35 @@ impl ClusterState {
                 let subject = format!("$SYS.JSC.{kind}.ASSIGNMENT.RECONCILE");
                 cx.out.send_system(&subject, &request.encode(asset));
             }
-            Step::Finish(peers) => self.finish_move(asset, peers, cx),
+            Step::Finish(peers) => finish_move(asset, peers, cx),
             _ => {}
         }
         status
     }
 
-    /// Ends a move as version 2.14 does: the group's leader proposes the final assignment itself.
-    fn finish_move(&mut self, asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
-        let Some((old, _)) = self.assigned_group(asset) else { return };
-        let cluster = self.settings.cluster.clone();
-        let group = Group { peers, cluster, preferred: None, ..old.clone() };
-        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else {
-            return;
-        };
-        let op = match asset.consumer.as_ref().and_then(|name| stream.consumers.get(name)) {
-            Some(consumer) => Op::AssignConsumer(ConsumerAssignment {
-                group,
-                reply: String::new(),
-                state: None,
-                ..(**consumer).clone()
-            }),
-            None => Op::UpdateStream(stream.assignment.with_group(group)),
-        };
-        self.forward_proposal(op, cx);
-    }
-
-    /// Evicts peers that an operator has removed, from a group that cannot elect a leader while it counts them. Returns
-    /// whether the group must be checked again.
-    fn evict(
-        &mut self,
-        id: GroupId,
-        asset: &Asset,
-        removed: &[PeerId],
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
-        let members =
-            self.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
-        if !members.contains(&self.own) || !removed.iter().any(|peer| members.contains(peer)) {
-            return false;
-        }
-        let time = cx.time;
-        if self.shards.view.leader.is_some()
-            && let Some(Ok(evicted)) = self.groups.call(id, time, cx.out, |raft, effects| {
-                raft.record_dropped(removed);
-                raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
-            })
-        {
-            let names = self.nodes.names(&evicted);
-            cx.out.log(
-                Level::Info,
-                &format!("JetStream cluster evicted peers [{names}] for {asset}"),
-            );
-        }
-        true
-    }
-
     /// Asks the other members of a stream's group whether they have its messages.
-    fn check_peers(&mut self, id: GroupId, asset: &Asset, cx: &mut ClusterContext<'_>) {
-        let (Some(raft), system) = (self.groups.raft(id), &self.settings.system_account) else {
+    fn check_peers(&self, id: GroupId, asset: &Asset, cx: &mut ClusterContext<'_>) {
+        let (Some(raft), system) = (cx.groups.raft(id), &cx.settings.system_account) else {
             return;
         };
         let (account, stream) = (asset.account.clone(), asset.stream.clone());
         let check = json!(Check { account, stream, applied: raft.log_start().index.0 }).to_string();
         // A Go server calls every stream healthy whose configuration has one replica, also while it catches up.
-        let single = self.assigned_group(asset).filter(|(_, replicas)| *replicas == 1);
+        let single = cx.meta.assigned_group(asset, cx.nodes).filter(|(_, replicas)| *replicas == 1);
         let raftz = single
             .map(|(group, _)| json!({ "account": asset.account, "group": group.name }).to_string());
-        for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
+        for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
             let (mut subject, mut body) = (format!("{CHECK_PREFIX}{peer}"), &check);
             if !cx.out.has_interest(system, subject.as_bytes()) {
-                let Some(node) = self.nodes.get(*peer) else { continue };
+                let Some(node) = cx.nodes.get(*peer) else { continue };
                 let endpoint = if raftz.is_some() { "RAFTZ" } else { "HEALTHZ" };
                 subject = format!("$SYS.REQ.SERVER.{}.{endpoint}", node.server_id);
                 body = raftz.as_ref().unwrap_or(&check);
             }
-            let reply = format!("{}{}.{peer}", self.control.migrations.inbox, id.get());
+            let reply = format!("{}{}.{peer}", self.inbox, id.get());
             let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
             cx.out.send(system, ClientId::API, Outgoing { reply: reply.as_bytes(), ..request });
         }
-    }
-
-    /// The state of the local replica of a stream, if it has applied the entry `applied` and synced
-    /// the messages that it has fetched. Other peers may leave on the strength of it.
-    pub(crate) fn complete_state(
-        &self,
-        stream: &Asset,
-        applied: Index,
-        cx: &mut ClusterContext<'_>,
-    ) -> Option<StreamState> {
-        let id = self.group_of(stream, cx.engine)?;
-        let replica = self.stream_replicas.get(&id)?;
-        let is_complete = replica.failure.is_none()
-            && replica.progress.current_at.is_some()
-            && cx.with_stream(replica.stream, |it, cx| {
-                it.sync_through(replica.progress.fetched, cx)
-            })?
-            && self.groups.raft(id)?.progress().1 >= applied;
-        cx.engine.stream(replica.stream).filter(|_| is_complete).map(Stream::state)
-    }
-
-    /// Handles a completeness check or its reply; `false` for other subjects.
-    pub(crate) fn migration_message(
-        &mut self,
-        subject: &str,
-        message: &Incoming,
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
-        if subject.starts_with(CHECK_PREFIX) {
-            let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
-            let stream = crate::shard::control::asset(&check.account, &check.stream, None);
-            if self.complete_state(&stream, Index(check.applied.max(1)), cx).is_some() {
-                self.send_response(&message.reply, br#"{"data":{"status":"ok"}}"#, cx);
-            }
-            return true;
-        }
-        let migrations = &mut self.control.migrations;
-        let Some(source) = subject.strip_prefix(&migrations.inbox) else { return false };
-        if let Some((crate::shard::meta::legacy_leaders::REPLY_TOKEN, index)) =
-            source.split_once('.')
-        {
-            self.legacy_peer_replied(index, &message.payload, cx);
-            return true;
-        }
-        let response: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
-        if let Some((id, peer)) = source.split_once('.')
-            && let (Ok(id), Some(peer)) = (id.parse().map(GroupId::new), peer_of(peer))
-            && let Some(migration) = migrations.groups.get_mut(&id)
-            && let Some(raft) = self.groups.raft(id)
-        {
-            if says_complete(&response, raft.log_start().index, raft.last().index) {
-                migration.complete.insert(peer, cx.time);
-            } else {
-                migration.complete.remove(&peer);
-            }
-        }
-        true
     }
 }
 
@@ -544,6 +452,62 @@ fn says_complete(response: &Value, snapshot: Index, last: Index) -> bool {
     })
 }
 
+/// Ends a move as version 2.14 does: the group's leader proposes the final assignment itself.
+fn finish_move(asset: &Asset, peers: Vec<PeerId>, cx: &mut ClusterContext<'_>) {
+    let Some((old, _)) = cx.meta.assigned_group(asset, cx.nodes) else { return };
+    let cluster = cx.settings.cluster.clone();
+    let group = Group { peers, cluster, preferred: None, ..old.clone() };
+    let Some(stream) = cx.meta.assignments().stream(&asset.account, &asset.stream) else {
+        return;
+    };
+    let op = match asset.consumer.as_ref().and_then(|name| stream.consumers.get(name)) {
+        Some(consumer) => Op::AssignConsumer(ConsumerAssignment {
+            group,
+            reply: String::new(),
+            state: None,
+            ..(**consumer).clone()
+        }),
+        None => Op::UpdateStream(stream.assignment.with_group(group)),
+    };
+    cx.forward_proposal(op);
+}
+
+/// Evicts peers that an operator has removed, from a group that cannot elect a leader while it counts them. Returns
+/// whether the group must be checked again.
+fn evict(id: GroupId, asset: &Asset, removed: &[PeerId], cx: &mut ClusterContext<'_>) -> bool {
+    let members = cx.groups.raft(id).map(|raft| raft.committed_members().peers).unwrap_or_default();
+    if !members.contains(&cx.own) || !removed.iter().any(|peer| members.contains(peer)) {
+        return false;
+    }
+    let time = cx.time;
+    if cx.shards.view().leader.is_some()
+        && let Some(Ok(evicted)) = cx.groups.call(id, time, cx.out, |raft, effects| {
+            raft.record_dropped(removed);
+            raft.evict(removed, time, effects).inspect(|_| raft.campaign(time))
+        })
+    {
+        let names = cx.nodes.names(&evicted);
+        cx.out.log(Level::Info, &format!("JetStream cluster evicted peers [{names}] for {asset}"));
+    }
+    true
+}
+
+/// Whether a server is a Go server of version 2.15 or later.
+pub(crate) fn is_new_go_server(peer: PeerId, cx: &mut ClusterContext<'_>) -> bool {
+    let subject = format!("{CHECK_PREFIX}{peer}");
+    peer != cx.own
+        && !cx.nodes.is_old(peer)
+        && !cx.out.has_interest(&cx.settings.system_account, subject.as_bytes())
+}
+
+/// Replies to a leader's check, if the local replica is complete.
+pub(crate) fn reply_to_check(message: &Incoming, replicas: &Replicas, cx: &mut ClusterContext<'_>) {
+    let check: Check = serde_json::from_slice(&message.payload).unwrap_or_default();
+    let stream = asset(&check.account, &check.stream, None);
+    if replicas.complete_state(&stream, Index(check.applied.max(1)), cx).is_some() {
+        cx.send_response(&message.reply, br#"{"data":{"status":"ok"}}"#);
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -569,5 +533,16 @@ mod tests {
             let parsed = serde_json::from_str(&response).expect("JSON");
             assert_eq!(says_complete(&parsed, Index(1), Index(24)), is_complete, "{response}");
         }
+    }
+
+    #[test]
+    fn a_group_is_scheduled_once_at_the_earliest_time() {
+        let (mut migrations, id) = (Migrations::new(&mut Random::new(1)), GroupId::new(1));
+        migrations.schedule(id, INTERVAL);
+        migrations.check_soon(id, Time::ZERO);
+        migrations.schedule(id, INTERVAL);
+        assert_eq!((migrations.deadline(), migrations.due.len()), (Some(SOON), 1));
+        migrations.forget(id);
+        assert_eq!(migrations.deadline(), None);
     }
 }

@@ -3,6 +3,9 @@
 //! Messages are NATS messages under subjects that name the group, in the account that [`traffic_account`]
 //! chooses. What is to be written to the logs is collected and done by other threads ([`Groups::next_work`]); the
 //! logs of groups that write at the same time share their syncs.
+//!
+//! Invariant: no log is opened in a directory that is still to be removed, and the messages of a
+//! group leave in their order.
 
 pub(crate) mod job;
 pub(crate) mod traffic_account;
@@ -53,7 +56,7 @@ const SELF: PeerId = PeerId([0; 8]);
 
 /// What the owner of a group is told, besides its committed entries.
 #[derive(Clone, Debug)]
-pub(super) enum GroupEvent {
+pub(crate) enum GroupEvent {
     /// The group can be used: its log was opened. With the last snapshot of its state.
     Opened(Option<Arc<Snapshot>>),
     /// It cannot be used.
@@ -144,7 +147,7 @@ struct Unopened {
 }
 
 /// See the module.
-pub(super) struct Groups {
+pub(crate) struct Groups {
     /// The system account.
     account: Arc<str>,
     journal: Arc<Journal>,
@@ -540,7 +543,7 @@ impl Groups {
         self.groups.get(&id).map(|group| &group.log)
     }
 
-    /// The next piece of news.
+    /// The next event.
     pub fn take_event(&mut self) -> Option<(GroupId, GroupEvent)> {
         self.events.pop_front()
     }
@@ -606,6 +609,29 @@ impl Groups {
         out: &mut dyn Host,
     ) {
         self.call(id, now, out, |raft, effects| raft.step_down(successor, now, effects));
+    }
+
+    /// Replaces a group's log up to `index` by a snapshot.
+    pub fn install_snapshot(
+        &mut self,
+        id: GroupId,
+        index: Index,
+        state: Bytes,
+        now: Time,
+        out: &mut dyn Host,
+    ) {
+        // A newer snapshot from the leader may have arrived meanwhile.
+        self.call(id, now, out, |raft, effects| _ = raft.snapshot(index, state, effects));
+    }
+
+    /// Tells a group which peers its assignment names.
+    pub fn assign(&mut self, id: GroupId, peers: &[PeerId], now: Time, out: &mut dyn Host) {
+        self.call(id, now, out, |raft, effects| raft.assign(peers.to_vec(), now, effects));
+    }
+
+    /// Sets whether this server refrains from campaigning in a group.
+    pub fn set_observer(&mut self, id: GroupId, observes: bool, now: Time, out: &mut dyn Host) {
+        self.call(id, now, out, |raft, _| raft.set_observer(observes, now));
     }
 
     /// Proposes operations to a group that this server leads.

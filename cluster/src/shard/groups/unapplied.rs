@@ -2,6 +2,8 @@
 //!
 //! The newest entries stay in memory until they are handed over. Older ones are read from the log again, so an
 //! owner that is far behind costs no memory.
+//!
+//! Invariant: the owner gets only committed entries, in order and once.
 
 use crate::raft::types::{Index, LogWrite, Record};
 use std::collections::VecDeque;

@@ -4,13 +4,16 @@
 //! the other leader would take its assignments, and give up its own streams. So a member ignores leaders and candidates
 //! that are not in its group while its own leader lives. It cannot ignore them for good: it may have missed the entry
 //! that added them.
+//!
+//! Invariant: a follower ignores foreign peers for no longer than the timeout without a sign of its
+//! own leader.
 
 use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
 use crate::raft::{State, Time};
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::ClusterContext;
 use jetstream::shard::{GroupId, Incoming, Level};
 
-/// For how many heartbeats a stranger is ignored without a sign of the group's own leader. That is less than an
+/// For how many heartbeats a foreign peer is ignored without a sign of the group's own leader. That is less than an
 /// election timeout, so a member that is merely behind disturbs nobody.
 const TIMEOUT: u32 = 3;
 /// After this many ignored entries or heartbeats the log tells of the other cluster, and again after ten times as many.
@@ -19,7 +22,7 @@ const REPORT_AFTER: u32 = 10;
 /// What this server has heard from outside its meta group.
 #[derive(Default)]
 pub(crate) struct ForeignPeers {
-    /// When the first stranger spoke after the last sign of the group's own leader.
+    /// When the first foreign peer spoke after the last sign of the group's own leader.
     since: Option<Time>,
     ignored: u32,
 }
@@ -37,23 +40,23 @@ fn claimant(message: &Incoming) -> Option<(PeerId, bool)> {
     }
 }
 
-impl ClusterState {
+impl ForeignPeers {
     /// Whether a message for a group is one that the meta group must not see.
-    pub(crate) fn ignores_foreign_peer(
+    pub fn ignores(
         &mut self,
         id: GroupId,
         message: &Incoming,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        if id != self.meta.id {
+        if id != cx.meta.id() {
             return false;
         }
-        let (Some(raft), Some((peer, leads))) = (self.groups.raft(id), claimant(message)) else {
+        let (Some(raft), Some((peer, leads))) = (cx.groups.raft(id), claimant(message)) else {
             return false;
         };
-        let (members, foreign_peers) = (raft.members(), &mut self.foreign_peers);
+        let members = raft.members();
         if members.peers.contains(&peer) || raft.leader() == Some(peer) {
-            foreign_peers.since = foreign_peers.since.filter(|_| !leads);
+            self.since = self.since.filter(|_| !leads);
             return false;
         }
         // A server that has never been in a whole group follows whoever leads.
@@ -61,19 +64,17 @@ impl ClusterState {
             return false;
         }
         if raft.state() == State::Leader {
-            foreign_peers.since = None;
+            self.since = None;
         }
-        if cx.time
-            >= *foreign_peers.since.get_or_insert(cx.time) + self.settings.raft.heartbeat * TIMEOUT
-        {
+        if cx.time >= *self.since.get_or_insert(cx.time) + cx.settings.raft.heartbeat * TIMEOUT {
             return false;
         }
-        foreign_peers.ignored = (foreign_peers.ignored + u32::from(leads)) % (10 * REPORT_AFTER);
-        if leads && foreign_peers.ignored == REPORT_AFTER {
+        self.ignored = (self.ignored + u32::from(leads)) % (10 * REPORT_AFTER);
+        if leads && self.ignored == REPORT_AFTER {
             let text = format!(
                 "JetStream ignores the metadata leader {}, which is not in this meta group: \
                  remove the routes between the two clusters",
-                self.nodes.names(&[peer]),
+                cx.nodes.names(&[peer]),
             );
             cx.out.log(Level::Error, &text);
         }

@@ -1,57 +1,58 @@
 //! The meta leader's work that goes through many assignments, done in steps.
 //!
-//! A part reads the assignments as they are when its turn comes. A leader that steps down drops the rest: its successor
+//! A task reads the assignments as they are when its turn comes. A leader that steps down drops the rest: its successor
 //! heals all streams and their consumers, and an operator's request stays unanswered.
+//!
+//! Invariant: the tasks of a turn wait until those of the turn before are applied, so other
+//! requests queue behind one turn's proposals at most.
 
-use crate::meta::convergence::Asset;
+use super::reconcile::Reconciler;
 use crate::raft::types::Index;
-use crate::shard::{ClusterContext, ClusterState};
-use std::collections::{BTreeMap, VecDeque};
+use crate::shard::ClusterContext;
+use std::collections::VecDeque;
 
-type LeaderTask = Box<dyn FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send>;
+/// A step of the leader's work.
+pub(super) type LeaderTask = Box<dyn FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send>;
 
+/// See the module.
 #[derive(Default)]
-pub(crate) struct LeaderQueue {
+pub(super) struct LeaderQueue {
     queued: VecDeque<LeaderTask>,
-    /// The last log entry of the latest part. The next part waits for it, so other requests queue behind one part at most.
+    /// The last log entry that the tasks of an earlier turn have proposed.
     proposed: Index,
-    /// Streams whose consumers a queued chore goes on remapping, with the name of the next consumer.
-    pub remapping: BTreeMap<Asset, String>,
 }
 
-impl ClusterState {
-    /// Queues work behind all earlier chores.
-    pub(crate) fn add_leader_task(
-        &mut self,
-        task: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send + 'static,
-    ) {
-        self.control.leader_queue.queued.push_back(Box::new(task));
+impl LeaderQueue {
+    pub fn push(&mut self, task: LeaderTask) {
+        self.queued.push_back(task);
     }
 
-    pub(crate) fn has_leader_task(&self) -> bool {
-        let leader_queue = &self.control.leader_queue;
-        !leader_queue.queued.is_empty()
-            && self.meta.in_flight().front().is_none_or(|first| *first > leader_queue.proposed)
+    pub fn pop(&mut self) -> Option<LeaderTask> {
+        self.queued.pop_front()
     }
 
-    /// Does chores until the turn is over.
-    pub(crate) fn run_leader_tasks(&mut self, cx: &mut ClusterContext<'_>) {
-        if !self.has_leader_task() {
-            return;
-        }
-        let before = self.meta.in_flight().len();
-        while let Some(task) = self.control.leader_queue.queued.pop_front() {
-            task(self, cx);
-            if cx.out.is_turn_over() {
-                break;
-            }
-        }
-        if let Some(last) = self.meta.in_flight().iter().skip(before).next_back() {
-            self.control.leader_queue.proposed = *last;
-        }
+    /// Whether tasks may run, given the entries that the leader has `in_flight`.
+    pub fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
+        !self.queued.is_empty() && in_flight.front().is_none_or(|first| *first > self.proposed)
     }
 
-    pub(crate) fn drop_leader_tasks(&mut self) {
-        self.control.leader_queue = LeaderQueue::default();
+    /// Makes further tasks wait until this entry is applied.
+    pub fn wait_for(&mut self, entry: Index) {
+        self.proposed = entry;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_wait_for_earlier_tasks_but_not_for_later_requests() {
+        let mut queue = LeaderQueue::default();
+        assert!(!queue.is_ready(&VecDeque::new()));
+        queue.push(Box::new(|_, _| {}));
+        queue.wait_for(Index(5));
+        assert!(!queue.is_ready(&[Index(5), Index(6)].into()));
+        assert!(queue.is_ready(&[Index(6)].into()) && queue.is_ready(&VecDeque::new()));
     }
 }

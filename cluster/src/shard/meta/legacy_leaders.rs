@@ -4,7 +4,11 @@
 //! elect an old peer while it has one. So the meta leader asks the old peers of every group with a desired state
 //! whether they lead it, and rewrites the assignment if one does. It asks for `RAFTZ`, because an old follower whose
 //! stream scales to one replica calls itself the leader in the stream's info.
+//!
+//! Invariant: an assignment is rewritten only for a single old peer, or for one that says that it
+//! leads the group.
 
+use super::reconcile::{Reconciler, propose_consumer_change, remap_with_desired_states};
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::group::{Group, peer_of};
@@ -13,8 +17,8 @@ use crate::meta::placement::shuffle;
 use crate::meta::planner::group_name;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use crate::shard::{ClusterContext, ClusterState};
 use jetstream::shard::{ClientId, Level, Outgoing};
 use serde::Deserialize;
 use serde_json::json;
@@ -51,74 +55,38 @@ struct RaftzGroup {
     pindex: u64,
 }
 
-impl ClusterState {
-    pub(crate) fn tick_legacy_leaders(&mut self, cx: &mut ClusterContext<'_>) {
-        if self.meta.leads.is_none() || cx.time < self.control.legacy_leaders.due {
+impl LegacyLeaders {
+    /// Starts a round of questions, if one is due. The reply subjects begin with `inbox`.
+    pub fn tick(&mut self, inbox: &str, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
+        if !cx.meta.leads() || cx.time < self.due {
             return;
         }
-        self.control.legacy_leaders.due = cx.time + INTERVAL;
-        let mut groups = self.changing_groups_with_old_peers();
+        self.due = cx.time + INTERVAL;
+        let mut groups = changing_groups_with_old_peers(cx);
         // Groups that take long under a new leader must not keep the others from being asked.
-        shuffle(&mut groups, &mut self.random);
+        shuffle(&mut groups, cx.random);
         groups.truncate(MAX_REQUESTED);
         for (index, (asset, group)) in groups.iter().enumerate() {
             match group.peers[..] {
                 // Version 2.14 runs no RAFT group for a single peer.
-                [only] => self.rewrite_for_legacy_leader(asset, only, cx),
-                _ => self.query_legacy_peers(index, &asset.account, group, cx),
+                [only] => rewrite_for_legacy_leader(asset, only, reconciler, cx),
+                _ => query_legacy_peers(index, &asset.account, group, inbox, cx),
             }
         }
-        self.control.legacy_leaders.requested =
-            groups.into_iter().map(|(asset, _)| asset).collect();
-    }
-
-    fn changing_groups_with_old_peers(&self) -> Vec<(Asset, Group)> {
-        let mut found = Vec::new();
-        let has_old = |group: &Group| group.peers.iter().any(|peer| self.is_old(*peer));
-        for stream in self.meta.planned().all() {
-            let parent = &stream.assignment;
-            if !has_old(&parent.group) || stream.offline_reason().is_some() {
-                continue;
-            }
-            let consumers = stream.consumers.values().map(|c| (Some(c.name.as_str()), &c.group));
-            for (consumer, group) in consumers.chain([(None, &parent.group)]) {
-                if group.desired.is_some() && has_old(group) {
-                    found.push((asset(parent.account(), parent.name(), consumer), group.clone()));
-                }
-            }
-        }
-        found
-    }
-
-    fn query_legacy_peers(
-        &self,
-        index: usize,
-        account: &str,
-        group: &Group,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let body = json!({ "account": account, "group": group.name }).to_string();
-        let reply = format!("{}{REPLY_TOKEN}.{index}", self.control.migrations.inbox);
-        let old = group.peers.iter().filter(|peer| self.is_old(**peer));
-        for node in old.filter_map(|peer| self.nodes.get(*peer)) {
-            let subject = format!("$SYS.REQ.SERVER.{}.RAFTZ", node.server_id);
-            let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
-            let request = Outgoing { reply: reply.as_bytes(), ..request };
-            cx.out.send(&self.settings.system_account, ClientId::API, request);
-        }
+        self.requested = groups.into_iter().map(|(asset, _)| asset).collect();
     }
 
     /// Handles an old peer's `RAFTZ`. A reply from an earlier round names another group, and is ignored.
-    pub(crate) fn legacy_peer_replied(
-        &mut self,
+    pub fn peer_replied(
+        &self,
         index: &str,
         response: &[u8],
+        reconciler: &mut Reconciler,
         cx: &mut ClusterContext<'_>,
     ) {
-        let requested =
-            index.parse().ok().and_then(|n: usize| self.control.legacy_leaders.requested.get(n));
+        let requested = index.parse().ok().and_then(|n: usize| self.requested.get(n));
         let Some(asset) = requested.cloned() else { return };
-        let Some(stream) = self.meta.planned().stream(&asset.account, &asset.stream) else {
+        let Some(stream) = cx.meta.planned().stream(&asset.account, &asset.stream) else {
             return;
         };
         let group = match &asset.consumer {
@@ -131,91 +99,124 @@ impl ClusterState {
         let Some(raft) = raft.filter(|raft| raft.state == "LEADER") else { return };
         let Some(leader) = peer_of(&raft.id).filter(|peer| group.has(*peer)) else { return };
         if asset.consumer.is_some() || stream.assignment.replicas() > 1 {
-            self.rewrite_for_legacy_leader(&asset, leader, cx);
+            rewrite_for_legacy_leader(&asset, leader, reconciler, cx);
         } else if raft.applied >= raft.pindex {
             let stream = stream.assignment.clone();
-            self.leave_stream_to_legacy_leader(&stream, leader, cx);
+            leave_stream_to_legacy_leader(&stream, leader, cx);
         }
     }
+}
 
-    /// Proposes an asset's change of peers again, in the form of version 2.14.
-    fn rewrite_for_legacy_leader(
-        &mut self,
-        asset: &Asset,
-        leader: PeerId,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Ok(stream) = self.planned_stream(&asset.account, &asset.stream) else { return };
-        if let Some(name) = &asset.consumer {
-            let Ok(mut consumer) = self.planned_consumer(&asset.account, &asset.stream, name)
-            else {
-                return;
-            };
-            let Some(desired) = &consumer.group.desired else { return };
-            // Its stream goes first.
-            if !desired.peers.iter().all(|peer| stream.group.has(*peer)) {
-                return;
-            }
-            (consumer.reply, consumer.state) = (String::new(), None);
-            self.propose_consumer_change(consumer, cx);
-        } else {
-            let mut group = stream.group.clone();
-            let Some(desired) = &mut group.desired else { return };
-            // The leader may have reduced its RAFT group to the last peers already.
-            let last = stream.group.peers.iter().rev().take(stream.replicas()).rev();
-            let can_stay =
-                |peer: &PeerId| desired.peers.contains(peer) && self.nodes.is_online(*peer);
-            if desired.scale_down && last.clone().all(can_stay) {
-                (desired.peers, desired.scale_down) = (last.copied().collect(), false);
-            }
-            self.propose_stream_change(stream.with_group(group), cx);
+fn changing_groups_with_old_peers(cx: &ClusterContext<'_>) -> Vec<(Asset, Group)> {
+    let mut found = Vec::new();
+    let has_old = |group: &Group| group.peers.iter().any(|peer| cx.nodes.is_old(*peer));
+    for stream in cx.meta.planned().all() {
+        let parent = &stream.assignment;
+        if !has_old(&parent.group) || stream.offline_reason().is_some() {
+            continue;
         }
-        self.log_rewrite(asset, leader, cx);
+        let consumers = stream.consumers.values().map(|c| (Some(c.name.as_str()), &c.group));
+        for (consumer, group) in consumers.chain([(None, &parent.group)]) {
+            if group.desired.is_some() && has_old(group) {
+                found.push((asset(parent.account(), parent.name(), consumer), group.clone()));
+            }
+        }
     }
+    found
+}
 
-    /// Ends the way of a stream to a single replica on its old leader. That server stops replicating when it gets an
-    /// assignment with one replica, so no other peer may have its latest messages. Another such assignment would make
-    /// it replicate again after a gap: the stream's stays as it is until the consumers have arrived.
-    fn leave_stream_to_legacy_leader(
-        &mut self,
-        old: &StreamAssignment,
-        leader: PeerId,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let mut group = old.group.clone();
-        let Some(desired) = &mut group.desired else { return };
-        if !desired.peers.contains(&leader) {
-            // It is handing over to the peer that stays.
+fn query_legacy_peers(
+    index: usize,
+    account: &str,
+    group: &Group,
+    inbox: &str,
+    cx: &mut ClusterContext<'_>,
+) {
+    let body = json!({ "account": account, "group": group.name }).to_string();
+    let reply = format!("{inbox}{REPLY_TOKEN}.{index}");
+    let old = group.peers.iter().filter(|peer| cx.nodes.is_old(**peer));
+    for node in old.filter_map(|peer| cx.nodes.get(*peer)) {
+        let subject = format!("$SYS.REQ.SERVER.{}.RAFTZ", node.server_id);
+        let request = Outgoing::plain(subject.as_bytes(), body.as_bytes());
+        let request = Outgoing { reply: reply.as_bytes(), ..request };
+        cx.out.send(&cx.settings.system_account, ClientId::API, request);
+    }
+}
+
+/// Proposes an asset's change of peers again, in the form of version 2.14.
+fn rewrite_for_legacy_leader(
+    asset: &Asset,
+    leader: PeerId,
+    reconciler: &mut Reconciler,
+    cx: &mut ClusterContext<'_>,
+) {
+    let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
+    if let Some(name) = &asset.consumer {
+        let Ok(mut consumer) = cx.meta.planned_consumer(&asset.account, &asset.stream, name) else {
+            return;
+        };
+        let Some(desired) = &consumer.group.desired else { return };
+        // Its stream goes first.
+        if !desired.peers.iter().all(|peer| stream.group.has(*peer)) {
             return;
         }
-        (desired.peers, desired.scale_down) = (vec![leader], false);
-        let mut ops = self.remap_with_desired_states(&old.with_group(group.clone()));
-        for op in &mut ops {
-            // Both forms at once: without a desired state, a new leader of a consumer would wait for its stream.
-            if let Op::AssignConsumer(consumer) = op {
-                let desired = consumer.group.desired.clone();
-                self.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, 1));
-                consumer.group.desired = desired;
-            }
+        (consumer.reply, consumer.state) = (String::new(), None);
+        propose_consumer_change(consumer, cx);
+    } else {
+        let mut group = stream.group.clone();
+        let Some(desired) = &mut group.desired else { return };
+        // The leader may have reduced its RAFT group to the last peers already.
+        let last = stream.group.peers.iter().rev().take(stream.replicas()).rev();
+        let can_stay = |peer: &PeerId| desired.peers.contains(peer) && cx.nodes.is_online(*peer);
+        if desired.scale_down && last.clone().all(can_stay) {
+            (desired.peers, desired.scale_down) = (last.copied().collect(), false);
         }
-        let stream = self.meta.planned().stream(old.account(), old.name());
-        let mut consumers = stream.into_iter().flat_map(|stream| stream.consumers.values());
-        if ops.is_empty() && consumers.all(|consumer| consumer.group.peers == [leader]) {
-            // A new name makes the leader close its RAFT group.
-            group.name = group_name('S', 1, group.storage, &mut self.random);
-            old.group.target_cluster().clone_into(&mut group.cluster);
-            (group.peers, group.preferred, group.desired) = (vec![leader], None, None);
-            ops.push(Op::UpdateStream(old.with_group(group)));
-            self.log_rewrite(&asset(old.account(), old.name(), None), leader, cx);
-        }
-        self.propose_ops(ops, cx);
+        reconciler.propose_stream_change(stream.with_group(group), cx);
     }
+    log_rewrite(asset, leader, cx);
+}
 
-    fn log_rewrite(&self, asset: &Asset, leader: PeerId, cx: &mut ClusterContext<'_>) {
-        let name = self.nodes.name(leader);
-        let text = format!(
-            "JetStream cluster continues the change of peers of {asset} as version 2.14 does, because {name} leads it"
-        );
-        cx.out.log(Level::Info, &text);
+/// Ends the way of a stream to a single replica on its old leader. That server stops replicating when it gets an
+/// assignment with one replica, so no other peer may have its latest messages. Another such assignment would make
+/// it replicate again after a gap: the stream's stays as it is until the consumers have arrived.
+fn leave_stream_to_legacy_leader(
+    old: &StreamAssignment,
+    leader: PeerId,
+    cx: &mut ClusterContext<'_>,
+) {
+    let mut group = old.group.clone();
+    let Some(desired) = &mut group.desired else { return };
+    if !desired.peers.contains(&leader) {
+        // It is handing over to the peer that stays.
+        return;
     }
+    (desired.peers, desired.scale_down) = (vec![leader], false);
+    let mut ops = remap_with_desired_states(&old.with_group(group.clone()), cx);
+    for op in &mut ops {
+        // Both forms at once: without a desired state, a new leader of a consumer would wait for its stream.
+        if let Op::AssignConsumer(consumer) = op {
+            let desired = consumer.group.desired.clone();
+            cx.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, 1));
+            consumer.group.desired = desired;
+        }
+    }
+    let stream = cx.meta.planned().stream(old.account(), old.name());
+    let mut consumers = stream.into_iter().flat_map(|stream| stream.consumers.values());
+    if ops.is_empty() && consumers.all(|consumer| consumer.group.peers == [leader]) {
+        // A new name makes the leader close its RAFT group.
+        group.name = group_name('S', 1, group.storage, cx.random);
+        old.group.target_cluster().clone_into(&mut group.cluster);
+        (group.peers, group.preferred, group.desired) = (vec![leader], None, None);
+        ops.push(Op::UpdateStream(old.with_group(group)));
+        log_rewrite(&asset(old.account(), old.name(), None), leader, cx);
+    }
+    cx.propose_ops(ops);
+}
+
+fn log_rewrite(asset: &Asset, leader: PeerId, cx: &mut ClusterContext<'_>) {
+    let name = cx.nodes.name(leader);
+    let text = format!(
+        "JetStream cluster continues the change of peers of {asset} as version 2.14 does, because {name} leads it"
+    );
+    cx.out.log(Level::Info, &text);
 }

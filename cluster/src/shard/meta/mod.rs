@@ -3,6 +3,9 @@
 //! After a start the assignments are *recovering*: the log may be out of date, so nothing is created or removed
 //! until a leader has confirmed it. If no leader shows up, the server runs the assets whose files agree with its
 //! last snapshot, so that streams with their own quorum go on.
+//!
+//! This module passes the group's events and entries to the parts that they concern. The state is
+//! in [`state`].
 
 pub(crate) mod foreign_cluster;
 pub(crate) mod leader_queue;
@@ -10,25 +13,29 @@ pub(crate) mod legacy_leaders;
 pub(crate) mod membership;
 pub(crate) mod reconcile;
 pub(crate) mod results;
+pub(crate) mod snapshots;
+pub(crate) mod state;
 
-use super::control::Origin;
+use super::api::request::audit_deletion;
+use super::assets::changes::{ChangeQueue, Origin};
+use super::assets::{Files, orphans};
+use super::control::asset;
+use super::groups::GroupEvent;
 use super::groups::job::Opening;
-use super::groups::{GroupEvent, Groups};
-use super::{ClusterContext, ClusterState, ServerShard};
+use super::monitor::advisories;
+use super::{ClusterContext, ClusterState, MetaCompaction, ServerShard};
 use crate::meta::op::Op;
-use crate::meta::{Assignments, Malformed};
+use crate::raft::Config;
 use crate::raft::storage::LogOptions;
-use crate::raft::types::{EntryKind, Index, PeerId, Record, Term};
-use crate::raft::{Config, Time};
-use bytes::Bytes;
-use jetstream::api::error::ErrorKind;
-use jetstream::api::responses::{EmptyBody, Response};
-use jetstream::api::subjects::Call;
+use crate::raft::types::{EntryKind, PeerId, Record};
 use jetstream::config::StorageType;
 use jetstream::metadata::Metadata;
-use jetstream::shard::{GroupId, Level, Target};
-use jetstream::util::time::Timestamp;
-use std::collections::VecDeque;
+use jetstream::shard::{GroupId, Level, StreamKey, Target};
+use membership::ServerEvent;
+use reconcile::Reconciler;
+use serde_json::json;
+use snapshots::MetaSnapshots;
+use state::Meta;
 use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
 
@@ -36,130 +43,14 @@ use xxhash_rust::xxh64::xxh64;
 pub(super) const NAME: &str = "_meta_";
 /// The subjects on which other servers report to the meta leader.
 const LEADER_SUBJECTS: &str = "$SYS.JSC.*.ASSIGNMENT.*";
-/// A server that has seen no meta leader for this long starts from its last snapshot.
-const START_WITHOUT_LEADER: Time = Time::from_secs(5);
-/// Requests are refused for lack of a leader only after the server has run this long.
-const LEADERLESS_AFTER: Time = Time::from_secs(10);
-/// How long after a change a snapshot is taken, for a few assignments and for very many.
-const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
-/// What each byte of the last snapshot adds to that delay.
-const SNAPSHOT_DELAY_PER_BYTE: Time = Time::from_micros(100);
-
-/// How long the log of the meta group must be before a snapshot replaces it. One threshold that is passed is enough;
-/// without any, a snapshot follows soon after every change. A shutdown always takes one.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct MetaCompaction {
-    /// `meta_compact`: entries in the log; 0 for no such threshold.
-    pub entries: u64,
-    /// `meta_compact_size`: bytes of the log; 0 for no such threshold.
-    pub bytes: u64,
-}
-
-impl MetaCompaction {
-    fn is_due(self, entries: u64, bytes: u64) -> bool {
-        (self.entries == 0 && self.bytes == 0)
-            || (self.entries > 0 && entries > self.entries)
-            || (self.bytes > 0 && bytes > self.bytes)
-    }
-}
 
 impl ServerShard {
     /// Sets the thresholds of the meta log after a reload, on the meta shard. A single server has no such log.
     pub fn set_meta_compaction(&mut self, thresholds: MetaCompaction) {
         if let Some(cluster) = &mut self.cluster {
-            cluster.settings.meta_compaction = thresholds;
-            cluster.meta.snapshot_due = Some(Time::ZERO);
+            cluster.services.settings.meta_compaction = thresholds;
+            cluster.state.meta_snapshots.check_now();
         }
-    }
-}
-
-/// The meta group as this server sees it. A stream shard uses only `assignments` and `is_starting`.
-pub(super) struct Meta {
-    /// The id of its RAFT group; on a stream shard 0, which no group has.
-    pub id: GroupId,
-    assignments: Assignments,
-    /// The last entry in the snapshot that a task encodes.
-    encoding: Option<Index>,
-    /// The assignments with the proposals in flight; only the leader has them.
-    proposed: Option<Assignments>,
-    /// The log entries of those proposals.
-    in_flight: VecDeque<Index>,
-    /// A forwarded proposal was applied to `proposed` out of order.
-    is_proposed_stale: bool,
-    /// The term in which this server leads.
-    pub leads: Option<Term>,
-    pub leader: Option<PeerId>,
-    /// When this server last became the leader.
-    pub leader_since: Option<Timestamp>,
-    /// When the log was opened.
-    opened: Option<Time>,
-    /// The entry of the current leader that ends the recovery when it is applied.
-    recovered_at: Option<(Term, Index)>,
-    has_started_alone: bool,
-    /// This server has been a member since its recovery.
-    is_member: bool,
-    snapshot_due: Option<Time>,
-    snapshot_bytes: usize,
-    /// The asset that is being started was assigned before this server started.
-    pub is_starting: bool,
-    /// The error that stopped this server from applying meta entries.
-    pub failure: Option<String>,
-}
-
-impl Default for Meta {
-    fn default() -> Meta {
-        Meta {
-            encoding: None,
-            id: GroupId::default(),
-            assignments: Assignments::recovering(),
-            proposed: None,
-            in_flight: VecDeque::new(),
-            is_proposed_stale: false,
-            leads: None,
-            leader: None,
-            leader_since: None,
-            opened: None,
-            recovered_at: None,
-            has_started_alone: false,
-            is_member: false,
-            snapshot_due: None,
-            snapshot_bytes: 0,
-            is_starting: false,
-            failure: None,
-        }
-    }
-}
-
-impl Meta {
-    /// For a stream shard, which keeps its copy of the assignments current.
-    pub fn assignments_mut(&mut self) -> &mut Assignments {
-        &mut self.assignments
-    }
-
-    /// The committed assignments.
-    pub fn assignments(&self) -> &Assignments {
-        &self.assignments
-    }
-
-    /// The assignments including proposals in flight. New requests are validated against these.
-    pub fn planned(&self) -> &Assignments {
-        self.proposed.as_ref().unwrap_or(&self.assignments)
-    }
-
-    /// The entries that this leader has proposed and not applied yet.
-    pub fn in_flight(&self) -> &VecDeque<Index> {
-        &self.in_flight
-    }
-
-    /// Whether there is no leader although the server has run for a while.
-    pub fn is_leaderless(&self, now: Time) -> bool {
-        self.leader.is_none() && self.opened.is_some_and(|opened| opened + LEADERLESS_AFTER < now)
-    }
-
-    fn record_change(&mut self, now: Time) {
-        let bytes = u32::try_from(self.snapshot_bytes).unwrap_or(u32::MAX);
-        let delay = (SNAPSHOT_DELAY_PER_BYTE * bytes).clamp(SNAPSHOT_DELAY.0, SNAPSHOT_DELAY.1);
-        self.snapshot_due.get_or_insert(now + delay);
     }
 }
 
@@ -169,87 +60,28 @@ impl ClusterState {
         let id = cx.engine.next_id(GroupId::new);
         let options = LogOptions {
             disk: cx.engine.disk().clone(),
-            dir: self.logs_dir(cx).join(NAME),
+            dir: cx.logs_dir().join(NAME),
             group: NAME.to_owned(),
             storage: StorageType::File,
             keys: cx.engine.settings().keys.clone(),
             metadata: Metadata::default(),
             secrets: cx.engine.files().secrets().clone(),
-            bootstrap: Some(self.settings.first_members(self.own)),
+            bootstrap: Some(cx.settings.first_members(cx.own)),
             // An empty directory may be a new server or a lost disk.
             was_member: true,
         };
-        let mut config = Config::new(self.own, xxh64(NAME.as_bytes(), 0), self.random.next());
-        config.parameters = self.settings.raft.clone();
+        let mut config = Config::new(cx.own, xxh64(NAME.as_bytes(), 0), cx.random.next());
+        config.parameters = cx.settings.raft.clone();
         config.managed = false;
-        self.groups.open(id, config, Opening::new(id, options, cx.now));
-        self.meta = Meta { id, ..Meta::default() };
+        cx.groups.open(id, config, Opening::new(id, options, cx.now));
+        (*cx.meta, self.meta_snapshots) = (Meta::new(id), MetaSnapshots::default());
     }
 
-    /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no reply.
-    pub(super) fn propose(&mut self, op: Op, cx: &mut ClusterContext<'_>) {
-        self.propose_ops(vec![op], cx);
-    }
-
-    /// Proposes changes that are applied in this order.
-    pub(super) fn propose_ops(&mut self, ops: Vec<Op>, cx: &mut ClusterContext<'_>) {
-        let (Some(term), id) = (self.meta.leads, self.meta.id) else { return };
-        let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
-        let before = last(&self.groups);
-        let encoded = match ops.iter().map(|op| op.encode_checked().map(Bytes::from)).collect() {
-            Ok(encoded) => encoded,
-            Err(error) => return self.refuse_proposal(&ops, &error, cx),
-        };
-        if ops.is_empty() || self.groups.propose(id, term, encoded, cx.time, cx.out).is_err() {
-            return;
-        }
-        let meta = &mut self.meta;
-        meta.in_flight.extend((before + 1..=last(&self.groups)).map(Index));
-        let planned = meta.proposed.get_or_insert_with(|| meta.assignments.clone());
-        for op in ops {
-            planned.apply(op);
-        }
-    }
-
-    /// Reports operations that validation has let through although servers could not apply them.
-    fn refuse_proposal(&self, ops: &[Op], error: &Malformed, cx: &mut ClusterContext<'_>) {
-        cx.out.log(
-            Level::Error,
-            &format!("JetStream cluster refused an invalid assignment: {error}"),
-        );
-        for (subject, reply) in ops.iter().map(Op::request) {
-            let kind = Call::parse(subject).unwrap_or(Call::System).response_type();
-            let error = Some(ErrorKind::StreamAssignment.with(error));
-            let response = Response { kind, error, body: EmptyBody {} };
-            self.send_response(&reply.to_owned().into(), &response.to_json(), cx);
-        }
-    }
-
-    /// Sends a change to the meta leader to propose. The proposal is lost if the leader changes.
-    pub(super) fn forward_proposal(&mut self, op: Op, cx: &mut ClusterContext<'_>) {
-        if self.meta.leads.is_some() {
-            return self.propose(op, cx);
-        }
-        cx.out.send_system(&format!("$NRG.P.{NAME}"), &op.encode());
-    }
-
-    pub(super) fn events(&mut self, id: GroupId, events: GroupEvent, cx: &mut ClusterContext<'_>) {
-        if id == self.meta.id {
-            return self.on_meta_event(events, cx);
-        }
-        if self.consumers.contains_key(&id) {
-            self.on_consumer_event(id, events.clone(), cx);
-        } else {
-            self.on_stream_event(id, events.clone(), cx);
-        }
-        self.on_asset_event(id, &events, cx);
-    }
-
-    fn on_meta_event(&mut self, events: GroupEvent, cx: &mut ClusterContext<'_>) {
-        let id = self.meta.id;
-        match events {
+    pub(super) fn on_meta_event(&mut self, event: GroupEvent, cx: &mut ClusterContext<'_>) {
+        let id = cx.meta.id();
+        match event {
             GroupEvent::Opened(snapshot) => {
-                self.meta.opened = Some(cx.time);
+                cx.meta.opened(cx.time);
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, cx);
                 }
@@ -257,28 +89,27 @@ impl ClusterState {
             }
             GroupEvent::Restore(snapshot) => {
                 self.restore(&snapshot.data, cx);
-                self.groups.applied(id, cx.time, cx.out);
+                cx.groups.applied(id, cx.time, cx.out);
                 // The snapshot may have replaced the entry that removed this server.
-                if self.meta.is_member && !snapshot.peers.peers.contains(&self.own) {
+                if cx.meta.is_member() && !snapshot.peers.peers.contains(&cx.own) {
                     self.removed_from_cluster(cx);
                 }
             }
             GroupEvent::Leads(term) => {
-                (self.meta.leads, self.meta.leader) = (Some(term), Some(self.own));
-                self.meta.leader_since = Some(cx.now);
+                cx.meta.start_leading(term, cx.own, cx.now);
                 cx.out.log(Level::Info, "Self is new JetStream cluster metadata leader");
-                let system = &self.settings.system_account;
+                let system = &cx.settings.system_account;
                 cx.out.subscribe(system, id.client(), LEADER_SUBJECTS, None, Target::Cluster);
                 cx.out.send_system("$SYS.REQ.SERVER.PING", b"");
                 self.check_recovered(cx);
-                self.advise_meta_leader(cx);
-                self.heal_streams(None, cx);
+                advisories::meta_leader_elected(&self.assets, cx);
+                self.reconciler.heal_streams(None, cx);
             }
             GroupEvent::Follows => self.stop_leading_meta(cx),
             GroupEvent::Leader(leader) => {
-                self.meta.leader = leader;
-                let text = match leader.map(|leader| (leader, self.nodes.get(leader))) {
-                    Some((leader, _)) if leader == self.own => return,
+                cx.meta.set_leader(leader);
+                let text = match leader.map(|leader| (leader, cx.nodes.get(leader))) {
+                    Some((leader, _)) if leader == cx.own => return,
                     Some((_, Some(node))) => {
                         format!("new metadata leader: {}/{}", node.name, node.cluster)
                     }
@@ -293,28 +124,26 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn stop_leading_meta(&mut self, cx: &mut ClusterContext<'_>) {
-        self.meta.leads = None;
-        self.meta.proposed = None;
-        self.meta.in_flight.clear();
-        self.drop_leader_tasks();
-        cx.out.unsubscribe(&self.settings.system_account, LEADER_SUBJECTS, Target::Cluster);
+    fn stop_leading_meta(&mut self, cx: &mut ClusterContext<'_>) {
+        cx.meta.stop_leading();
+        self.reconciler = Reconciler::default();
+        cx.out.unsubscribe(&cx.settings.system_account, LEADER_SUBJECTS, Target::Cluster);
     }
 
     /// Stops applying meta entries: later ones may build on the one that failed.
     fn fail_meta(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         let text = format!("JetStream cluster meta group critical write error: {error}");
         cx.out.log(Level::Error, &text);
-        self.meta.failure.get_or_insert(error);
+        cx.meta.fail(error);
         self.stop_leading_meta(cx);
-        self.withdraw(self.meta.id, cx);
+        self.assets.withdraw(cx.meta.id(), cx);
     }
 
     /// Restores the assignments from a snapshot. An unreadable snapshot fails the meta group and removes no assets.
     fn restore(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
-        self.meta.snapshot_bytes = snapshot.len();
-        match self.meta.assignments.restore(snapshot) {
-            Ok(changes) => self.distribute(&changes, Origin::Log, cx),
+        self.meta_snapshots.restored(snapshot.len());
+        match cx.meta.restore(snapshot) {
+            Ok(changes) => cx.distribute(&changes, Origin::Log),
             Err(error) => {
                 let text = format!("Error applying JetStream cluster entries: {error}");
                 cx.out.log(Level::Error, &text);
@@ -323,32 +152,11 @@ impl ClusterState {
         }
     }
 
-    /// Applies a group's committed record. Returns whether all of it was applied.
-    pub(super) fn apply(
-        &mut self,
-        id: GroupId,
-        record: &Arc<Record>,
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
-        if id == self.meta.id {
-            self.apply_meta(record, cx);
-            return true;
-        }
-        if self.consumers.contains_key(&id) {
-            return self.apply_to_consumer(id, record, cx);
-        }
-        self.apply_to_stream(id, record, 0, cx)
-    }
-
-    fn apply_meta(&mut self, record: &Arc<Record>, cx: &mut ClusterContext<'_>) {
-        if self.meta.failure.is_some() {
+    pub(super) fn apply_meta(&mut self, record: &Arc<Record>, cx: &mut ClusterContext<'_>) {
+        if cx.meta.failure().is_some() {
             return;
         }
-        let index = record.entry.position().index;
-        let is_own = self.meta.in_flight.front() == Some(&index);
-        if is_own {
-            self.meta.in_flight.pop_front();
-        }
+        let is_own = cx.meta.begin_entry(record.entry.position().index);
         for entry in &record.entry.entries {
             let peer = <[u8; 8]>::try_from(&*entry.data).ok().map(PeerId);
             match (entry.kind, peer) {
@@ -360,116 +168,193 @@ impl ClusterState {
                     }
                     Ok(op) => {
                         if is_own {
-                            Self::audit_deletion(&op, cx);
+                            audit_deletion(&op, cx);
                         }
-                        self.apply_op(op, is_own, cx);
+                        let changes = cx.meta.apply(op, is_own);
+                        cx.distribute(&changes, Origin::Log);
                     }
                     Err(error) => return self.fail_meta(error.to_string(), cx),
                 },
-                _ if self.meta.assignments.is_recovering() => {}
+                _ if cx.meta.assignments().is_recovering() => {}
                 (EntryKind::AddPeer, Some(peer)) => self.server_added(peer, cx),
                 (EntryKind::RemovePeer, Some(peer)) => {
                     self.server_removed(peer, cx);
-                    if peer == self.own {
+                    if peer == cx.own {
                         return self.removed_from_cluster(cx);
                     }
                 }
                 _ => {}
             }
         }
-        if self.meta.in_flight.is_empty() && std::mem::take(&mut self.meta.is_proposed_stale) {
-            self.meta.proposed = None;
-        }
-        self.meta.record_change(cx.time);
+        cx.meta.end_entry();
+        self.meta_snapshots.record_change(cx.time);
     }
 
-    fn apply_op(&mut self, op: Op, is_own: bool, cx: &ClusterContext<'_>) {
-        if let Some(planned) = self.meta.proposed.as_mut().filter(|_| !is_own) {
-            planned.apply(op.clone());
-            self.meta.is_proposed_stale |= !self.meta.in_flight.is_empty();
-        }
-        let changes = self.meta.assignments.apply(op);
-        self.distribute(&changes, Origin::Log, cx);
-    }
-
-    /// Ends the recovery once this server has applied an entry of the current leader's own term: everything that
-    /// was ever committed comes before it. The leader's commit index alone proves nothing; it lags after an
-    /// election.
+    /// Lets the stream shards run their assignments once those are confirmed, or no leader has come.
     pub(super) fn check_recovered(&mut self, cx: &mut ClusterContext<'_>) {
-        let meta = &mut self.meta;
-        if !meta.assignments.is_recovering() || meta.failure.is_some() {
+        let Some((changes, origin)) = cx.meta.check_recovered(cx.groups, cx.since, cx.time) else {
+            return;
+        };
+        cx.distribute(&changes, origin);
+        if origin == Origin::Recovery {
+            self.orphan_sweeper.start_check(cx);
+        }
+    }
+
+    pub(super) fn tick_meta(&mut self, cx: &mut ClusterContext<'_>) {
+        cx.meta.check_membership(cx.own, cx.groups);
+        self.meta_snapshots.tick(cx);
+    }
+
+    /// Reads the files that the last run left beside the logs. Must be called before the meta group's log is opened.
+    pub(super) fn start_membership(&mut self, cx: &mut ClusterContext<'_>) {
+        self.servers.load_names(cx);
+        if cx.settings.is_observer && membership::was_not_extended(cx) {
+            self.observe_meta(false, cx);
+        }
+        if !cx.engine.disk().exists(&cx.logs_dir().join(NAME)) {
+            self.orphan_sweeper.start_as_new_member(cx);
+        }
+    }
+
+    pub(super) fn tick_membership(&mut self, cx: &mut ClusterContext<'_>) {
+        // The old log is deleted by another thread.
+        if self.restarts_meta && !cx.engine.disk().exists(&cx.logs_dir().join(NAME)) {
+            self.restarts_meta = false;
+            self.start_meta(cx);
+        }
+        self.servers.tick(self.leadership.is_meta_observer(), cx);
+    }
+
+    /// Handles `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.
+    pub(super) fn server_event(
+        &mut self,
+        subject: &str,
+        payload: &[u8],
+        cx: &mut ClusterContext<'_>,
+    ) {
+        match self.servers.on_event(subject, payload, cx) {
+            Some(ServerEvent::Namesake(reason)) => {
+                cx.out.log(Level::Error, &format!("JetStream being DISABLED, {reason}"));
+                self.disable(reason, Files::Keep, cx);
+            }
+            Some(ServerEvent::Seen { peer, has_started, is_newcomer }) => {
+                if has_started {
+                    self.usage.publish_all();
+                    if cx.shards.shared().groups.get() > 0 {
+                        cx.shards.command_all(|shard, cx| shard.leadership.balance_soon(cx.time));
+                    }
+                }
+                if is_newcomer {
+                    self.server_added(peer, cx);
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Handles a new member of the meta group, which may take the missing replicas of streams.
+    fn server_added(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
+        if cx.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
+            self.servers.await_statistics(peer);
+        } else if cx.meta.leads() {
+            self.reconciler.heal_streams(Some(peer), cx);
+        }
+    }
+
+    /// Heals streams and answers the request once the meta group has committed a server's removal.
+    fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
+        self.usage.forget_peer(peer, cx.engine);
+        if cx.meta.leads() {
+            self.reconciler.heal_streams(None, cx);
+        }
+        self.router.admin_mut().server_removed(peer, cx);
+    }
+
+    /// Sets whether this server extends its hub's domain, as a leafnode connection has shown.
+    pub(super) fn observe_meta(&mut self, observes: bool, cx: &mut ClusterContext<'_>) {
+        if !self.leadership.set_meta_observer(observes) {
             return;
         }
-        let (Some(opened), Some(raft)) = (meta.opened, self.groups.raft(meta.id)) else { return };
-        let (term, last) = (raft.hard_state().term, raft.last());
-        if meta.leader.is_some() && last.term == term && raft.current(cx.time) {
-            meta.recovered_at = meta.recovered_at.filter(|(of, _)| *of == term);
-            let (_, index) = *meta.recovered_at.get_or_insert((term, last.index));
-            if raft.progress().1 >= index {
-                let changes = meta.assignments.recovered(self.since);
-                self.distribute(&changes, Origin::Recovery, cx);
-                return self.start_orphan_check(cx);
-            }
+        self.servers.remember_extension(observes, cx);
+        if observes {
+            let text = "JetStream extends the domain of its leafnode hub: the meta state of this server is reset";
+            cx.out.log(Level::Warn, text);
+            return self.reset_meta(cx);
         }
-        if meta.leader.is_none()
-            && opened + START_WITHOUT_LEADER <= cx.time
-            && !std::mem::replace(&mut meta.has_started_alone, true)
+        cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode off");
+        if !self.leadership.must_observe(cx.meta.id(), &self.assets, cx)
+            && cx.meta.failure().is_none()
         {
-            let changes: Vec<_> =
-                meta.assignments.all().flat_map(|stream| stream.as_changes()).collect();
-            self.distribute(&changes, Origin::Unconfirmed, cx);
+            let time = cx.time;
+            cx.groups.call(cx.meta.id(), time, cx.out, |raft, _| {
+                raft.set_observer(false, time);
+                raft.campaign(time);
+            });
         }
     }
 
-    /// Replaces the log by a snapshot, if that is due.
-    pub(super) fn tick_meta(&mut self, cx: &mut ClusterContext<'_>) {
-        if !self.meta.is_member && !self.meta.assignments.is_recovering() {
-            let members = self.groups.raft(self.meta.id).map(|raft| raft.committed_members().peers);
-            self.meta.is_member = members.is_some_and(|members| members.contains(&self.own));
+    fn meta_opened(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.leadership.is_meta_observer() {
+            cx.out.log(Level::Info, "Turning JetStream metadata controller Observer Mode on");
         }
-        if self.meta.snapshot_due.take_if(|due| *due <= cx.time).is_some()
-            && self.is_meta_log_long()
-            && let Some(applied) = self.meta_snapshot_index()
-        {
-            if self.meta.encoding.is_some() {
-                return self.meta.record_change(cx.time);
+        self.leadership.apply_observer_rules(cx.meta.id(), &mut self.assets, cx);
+        let known: Vec<PeerId> = cx.nodes.iter().map(|(peer, _)| peer).collect();
+        cx.groups.call(cx.meta.id(), cx.time, cx.out, |raft, _| {
+            known.into_iter().for_each(|peer| raft.admit(peer));
+        });
+    }
+
+    /// Disables JetStream after an operator has removed this server. Deletes the logs and sets the streams aside, so
+    /// that nothing can restart under the old assignments.
+    fn removed_from_cluster(&mut self, cx: &mut ClusterContext<'_>) {
+        cx.out
+            .log(Level::Error, "JetStream being DISABLED, our server was removed from the cluster");
+        let settings = &cx.settings;
+        let fields = json!({
+            "server": settings.server_name, "server_id": settings.server_id, "cluster": settings.cluster,
+        });
+        advisories::system("SERVER.REMOVED", "server_removed", fields, cx);
+        self.disable("this server was removed from the cluster".to_owned(), Files::Delete, cx);
+        cx.shards.command_all(|_, cx| orphans::set_aside_all(cx));
+    }
+
+    fn disable(&mut self, reason: String, logs: Files, cx: &mut ClusterContext<'_>) {
+        cx.shards.disable(reason);
+        self.stop_all(logs, cx);
+    }
+
+    /// Stops all streams and leaves the meta group.
+    fn stop_all(&mut self, logs: Files, cx: &mut ClusterContext<'_>) {
+        cx.shards.command_all(move |shard, cx| {
+            for StreamKey { account, name } in cx.engine.accounts().hosted_streams() {
+                let stream = asset(&account, &name, None);
+                while !shard.assets.leave_stream_groups(&stream, logs, cx) {}
+                if let Some(id) = cx.engine.hosted(&account, &name) {
+                    cx.engine.unload_stream(id, cx.now, cx.out);
+                }
             }
-            self.meta.encoding = Some(applied);
-            let (account, all) =
-                (self.settings.system_account.clone(), self.meta.assignments.clone());
-            cx.services().spawn_encode(account, self.meta.id, move || all.snapshot());
+        });
+        self.assets.withdraw(cx.meta.id(), cx);
+        self.stop_leading_meta(cx);
+        cx.meta.set_leader(None);
+        if logs == Files::Keep {
+            cx.groups.keep_log(cx.meta.id());
         }
+        cx.close_group(cx.meta.id(), NAME);
     }
 
-    fn is_meta_log_long(&self) -> bool {
-        let (raft, log) = (self.groups.raft(self.meta.id), self.groups.log(self.meta.id));
-        let entries =
-            raft.map_or(0, |raft| raft.last().index.0.saturating_sub(raft.log_start().index.0));
-        self.settings.meta_compaction.is_due(entries, log.map_or(0, |log| log.state().bytes))
-    }
-
-    /// The last entry that a snapshot would replace now; `None` if there is none.
-    fn meta_snapshot_index(&self) -> Option<Index> {
-        let raft = self.groups.raft(self.meta.id).filter(|_| self.meta.failure.is_none())?;
-        Some(raft.progress().1).filter(|applied| *applied > raft.log_start().index)
-    }
-
-    /// Takes a snapshot at once, which takes long with many assignments.
-    pub(super) fn snapshot_meta(&mut self, cx: &mut ClusterContext<'_>) {
-        if let Some(applied) = self.meta_snapshot_index() {
-            self.install_meta_snapshot(applied, self.meta.assignments.snapshot(), cx);
+    /// Gives up this server's own meta state to join another meta group. Its streams are offered to that one.
+    fn reset_meta(&mut self, cx: &mut ClusterContext<'_>) {
+        if cx.shards.is_disabled() {
+            return;
         }
-    }
-
-    /// Installs the snapshot that a task has encoded.
-    pub(super) fn meta_encoded(&mut self, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
-        if let Some(index) = self.meta.encoding.take() {
-            self.install_meta_snapshot(index, data, cx);
-        }
-    }
-
-    fn install_meta_snapshot(&mut self, index: Index, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
-        self.meta.snapshot_bytes = data.len();
-        self.install_snapshot(self.meta.id, index, data.into(), cx);
+        self.stop_all(Files::Delete, cx);
+        orphans::begin_adoption(cx);
+        cx.shards.command_all(|shard, cx| {
+            (*cx.meta, *cx.changes) = (Meta::new(GroupId::default()), ChangeQueue::default());
+            shard.hosting.reset();
+        });
+        self.restarts_meta = true;
     }
 }

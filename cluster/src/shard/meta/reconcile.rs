@@ -1,251 +1,155 @@
 //! The meta leader's side of changes of peers: it proposes them, answers the steps that group leaders ask for,
 //! and heals groups that have lost peers.
+//!
+//! Invariant: a stream has at most one queued task that remaps its consumers.
 
-use crate::meta::Assignments;
+use super::leader_queue::LeaderQueue;
+use super::state::Meta;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::{Asset, Reconcile, reconcile};
 use crate::meta::group::Group;
 use crate::meta::op::Op;
-use crate::meta::placement::{Choice, Loads};
-use crate::meta::planner::{Departure, Planner, consumer_replicas, group_name};
+use crate::meta::placement::Loads;
+use crate::meta::planner::{Departure, consumer_replicas, group_name};
 use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
+use crate::shard::assets::migration::is_new_go_server;
 use crate::shard::control::asset;
-use crate::shard::{ClusterContext, ClusterState};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::RetentionPolicy;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The maximum number of consumers that get new peers in one part.
+/// The maximum number of consumers that get new peers in one task.
 const MAX_REMAPPED_PER_TURN: usize = if cfg!(test) { 2 } else { 32 };
 
-impl ClusterState {
-    /// The members of the meta group.
-    pub(crate) fn meta_members(&self) -> &[PeerId] {
-        if !self.is_meta_shard() {
-            return &self.shards.view.members;
-        }
-        self.groups.raft(self.meta.id).map_or(&[], |raft| &raft.members().peers)
-    }
+/// The meta leader's work on assignments; see the module. A leader that steps down drops it.
+#[derive(Default)]
+pub(crate) struct Reconciler {
+    queue: LeaderQueue,
+    /// Streams whose consumers a queued task goes on remapping, with the name of the next consumer.
+    remapping: BTreeMap<Asset, String>,
+}
 
-    /// Runs the planner on the assignments as they are with all proposals in flight.
-    pub(crate) fn plan<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T) -> T {
-        let loads = self.meta.planned().loads(self.settings.rules.max_ha_assets > 0);
-        self.plan_with(&loads, plan)
-    }
-
-    /// The same for consumers, whose placement looks at the load of servers only if `max_ha_assets` is set.
-    pub(crate) fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
-        if self.settings.rules.max_ha_assets > 0 {
-            return self.plan(|planner, _| plan(planner));
-        }
-        self.plan_with(&Loads::new(), |planner, _| plan(planner))
-    }
-
-    fn plan_with<T>(
+impl Reconciler {
+    /// Queues work behind all earlier tasks.
+    pub fn add_task(
         &mut self,
-        loads: &Loads,
-        plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T,
-    ) -> T {
-        let members = self.meta_members().to_vec();
-        let choice =
-            Choice { members: &members, nodes: &self.nodes, loads, rules: &self.settings.rules };
-        plan(&mut Planner { choice, random: &mut self.random }, self.meta.planned())
+        task: impl FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send + 'static,
+    ) {
+        self.queue.push(Box::new(task));
     }
 
-    /// Whether a server is known to run a version without desired states.
-    pub(crate) fn is_old(&self, peer: PeerId) -> bool {
-        self.nodes.is_old(peer)
+    /// Whether [`Reconciler::run_tasks`] has something to do.
+    pub fn has_work(&self, meta: &Meta) -> bool {
+        self.queue.is_ready(meta.in_flight())
     }
 
-    /// Whether such a server has or will get a replica of the group.
-    pub(crate) fn has_old_peer(&self, group: &Group) -> bool {
-        group.peers.iter().chain(group.target(0)).any(|peer| self.is_old(*peer))
-    }
-
-    /// Whether a consumer is moving to the target peers of its stream without a desired state, because the stream
-    /// has a peer of version 2.14. The stream can have one nevertheless: a Go leader of version 2.15 asks for it.
-    pub(crate) fn follows_in_the_old_way(
-        &self,
-        consumer: &ConsumerAssignment,
-        stream: &StreamAssignment,
-    ) -> bool {
-        let group = &consumer.group;
-        let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
-        group.desired.is_none()
-            && group.peers.len() > replicas
-            && self.has_old_peer(&stream.group)
-            && !stream.group.desired.as_ref().is_some_and(|desired| desired.scale_down)
-            && group.peers.iter().all(|peer| stream.group.has(*peer))
-            && group.target(replicas).iter().all(|peer| stream.target_peers().contains(peer))
-    }
-
-    /// Refuses to move a single replica between Go servers of 2.14 and of 2.15. The newer one needs further
-    /// assignments for that, and the first of them makes the older one stop replicating.
-    pub(crate) fn check_single_move(
-        &self,
-        group: &Group,
-        replicas: usize,
-        cx: &mut ClusterContext<'_>,
-    ) -> Result<(), ApiError> {
-        let mut peers = group.peers.iter().chain(group.target(0));
-        if replicas == 1
-            && group.peers.len() == 1
-            && self.has_old_peer(group)
-            && peers.any(|peer| self.is_new_go_server(*peer, cx))
-        {
-            let text = "a single replica cannot move between Go servers of versions 2.14 and 2.15";
-            return Err(ErrorKind::StreamUpdate.with(text));
+    /// Runs tasks until the turn is over.
+    pub fn run_tasks(&mut self, cx: &mut ClusterContext<'_>) {
+        if !self.has_work(cx.meta) {
+            return;
         }
-        Ok(())
+        let before = cx.meta.in_flight().len();
+        while let Some(task) = self.queue.pop() {
+            task(self, cx);
+            if cx.out.is_turn_over() {
+                break;
+            }
+        }
+        if let Some(last) = cx.meta.in_flight().iter().skip(before).next_back() {
+            self.queue.wait_for(*last);
+        }
     }
 
-    /// Queues a chore for each of these streams. It gets the assignment of its time, unless the stream was deleted.
-    pub(crate) fn add_stream_tasks(
+    /// Queues a task for each of these streams. It gets the assignment of its time, unless the stream was deleted.
+    pub fn add_stream_tasks(
         &mut self,
         streams: Vec<Arc<StreamAssignment>>,
-        task: impl Fn(&mut ClusterState, &StreamAssignment, &mut ClusterContext<'_>)
+        task: impl Fn(&mut Reconciler, &StreamAssignment, &mut ClusterContext<'_>)
         + Copy
         + Send
         + 'static,
     ) {
         for stream in streams {
-            self.add_leader_task(move |cluster, cx| {
-                if let Ok(current) = cluster.planned_stream(stream.account(), stream.name())
+            self.add_task(move |reconciler, cx| {
+                if let Ok(current) = cx.meta.planned_stream(stream.account(), stream.name())
                     && current.created == stream.created
                 {
-                    task(cluster, &current, cx);
+                    task(reconciler, &current, cx);
                 }
             });
         }
     }
 
-    /// The streams that this server may change.
-    pub(crate) fn supported_streams(&self) -> Vec<Arc<StreamAssignment>> {
-        let all = self.meta.planned().all().map(|stream| &stream.assignment);
-        all.filter(|found| found.stream.unsupported().is_none()).cloned().collect()
-    }
-
     /// Proposes a stream's new assignment, and what follows from it for its consumers.
-    pub(crate) fn propose_stream_change(
+    pub fn propose_stream_change(
         &mut self,
         mut new: StreamAssignment,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.remap_before_return(&new, cx);
-        if self.has_old_peer(&new.group) {
+        remap_before_return(&new, cx);
+        if cx.nodes.has_old_peer(&new.group) {
             let replicas = new.replicas();
-            self.plan_without_loads(|p| p.without_desired_state(&mut new.group, replicas));
+            cx.plan_without_loads(|p| p.without_desired_state(&mut new.group, replicas));
         }
-        let consumers = self.remap_consumers(&new);
-        self.propose_ops(std::iter::once(Op::UpdateStream(new)).chain(consumers).collect(), cx);
+        let consumers = self.remap_consumers(&new, cx);
+        cx.propose_ops(std::iter::once(Op::UpdateStream(new)).chain(consumers).collect());
     }
 
-    /// A peer that has left a stream has deleted its consumers. If `new` brings it back before all of them were remapped,
-    /// the others are remapped now: they would seem to run there.
-    fn remap_before_return(&mut self, new: &StreamAssignment, cx: &mut ClusterContext<'_>) {
-        let Some(stream) = self.meta.planned().stream(new.account(), new.name()) else { return };
-        let old = stream.assignment.clone();
-        let mut peers = stream.consumers.values().flat_map(|consumer| &consumer.group.peers);
-        if peers.any(|peer| !old.group.has(*peer) && new.group.involves(*peer)) {
-            let ops = self.remap_with_desired_states(&old);
-            self.propose_ops(ops, cx);
-        }
-    }
-
-    /// Proposes a consumer's new assignment.
-    pub(crate) fn propose_consumer_change(
+    /// The first operations that bring a stream's consumers onto its target peers. Tasks propose the others.
+    fn remap_consumers(
         &mut self,
-        mut new: ConsumerAssignment,
+        stream: &StreamAssignment,
         cx: &mut ClusterContext<'_>,
-    ) {
-        if let Ok(stream) = self.planned_stream(new.account(), &new.stream) {
-            self.fit_to_old_peers(&mut new, &stream);
-        }
-        self.propose(Op::AssignConsumer(new), cx);
+    ) -> Vec<Op> {
+        self.remap_from(stream, "", cx)
     }
 
-    /// Gives a consumer's change the form of version 2.14, which assigns new peers at once. It keeps its desired state
-    /// until its stream is assigned to them: a server refuses a consumer whose stream it does not host.
-    fn fit_to_old_peers(&mut self, consumer: &mut ConsumerAssignment, stream: &StreamAssignment) {
-        let Some(desired) = &consumer.group.desired else { return };
-        let is_hosted = desired.peers.iter().all(|peer| stream.group.has(*peer));
-        if is_hosted && self.has_old_peer(&stream.group) {
-            let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
-            self.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, replicas));
-        }
-    }
-
-    /// The operations that bring a stream's consumers onto its target peers, whatever versions those run.
-    pub(crate) fn remap_with_desired_states(&mut self, stream: &StreamAssignment) -> Vec<Op> {
-        self.remap_step(stream, "", usize::MAX).0
-    }
-
-    /// At most `limit` of those operations, for the consumers from the name `first` on, and the name to go on with.
-    fn remap_step(
+    fn remap_from(
         &mut self,
         stream: &StreamAssignment,
         first: &str,
-        limit: usize,
-    ) -> (Vec<Op>, Option<String>) {
-        self.plan_with(&Loads::new(), |planner, planned| {
-            let found = planned.stream(stream.account(), stream.name());
-            let names = (Bound::Included(first), Bound::Unbounded);
-            let mut rest =
-                found.into_iter().flat_map(|found| found.consumers.range::<str, _>(names));
-            let ops = rest.by_ref().filter_map(|(_, old)| planner.remap_consumer(old, stream));
-            (ops.take(limit).collect(), rest.next().map(|(name, _)| name.clone()))
-        })
-    }
-
-    /// The first operations that bring a stream's consumers onto its target peers. Chores propose the others.
-    fn remap_consumers(&mut self, stream: &StreamAssignment) -> Vec<Op> {
-        self.remap_from(stream, "")
-    }
-
-    fn remap_from(&mut self, stream: &StreamAssignment, first: &str) -> Vec<Op> {
+        cx: &mut ClusterContext<'_>,
+    ) -> Vec<Op> {
         // A leader of version 2.14 would end a move without the consumers that have not begun theirs. An unreplicated
         // stream that starts anew on another server would drop what only the missing consumers need.
-        let needs_all = self.has_old_peer(&stream.group)
+        let needs_all = cx.nodes.has_old_peer(&stream.group)
             || (!stream.group.is_replicated()
                 && stream.stream.config.retention == RetentionPolicy::Interest);
         let limit = if needs_all { usize::MAX } else { MAX_REMAPPED_PER_TURN };
-        let (mut ops, next) = self.remap_step(stream, first, limit);
+        let (mut ops, next) = remap_step(stream, first, limit, cx);
         let key = asset(stream.account(), stream.name(), None);
         if let Some(next) = next
-            && self.control.leader_queue.remapping.insert(key.clone(), next).is_none()
+            && self.remapping.insert(key.clone(), next).is_none()
         {
-            self.add_leader_task(move |cluster, cx| {
-                if let Some(next) = cluster.control.leader_queue.remapping.remove(&key)
-                    && let Ok(stream) = cluster.planned_stream(&key.account, &key.stream)
+            self.add_task(move |reconciler, cx| {
+                if let Some(next) = reconciler.remapping.remove(&key)
+                    && let Ok(stream) = cx.meta.planned_stream(&key.account, &key.stream)
                 {
-                    let ops = cluster.remap_from(&stream, &next);
-                    cluster.propose_ops(ops, cx);
+                    let ops = reconciler.remap_from(&stream, &next, cx);
+                    cx.propose_ops(ops);
                 }
             });
         }
         for op in &mut ops {
             if let Op::AssignConsumer(consumer) = op {
-                self.fit_to_old_peers(consumer, stream);
+                fit_to_old_peers(consumer, stream, cx);
             }
         }
         ops
     }
 
     /// Handles a group leader's request for the next step towards its desired state.
-    pub(crate) fn reconcile(
-        &mut self,
-        asset: &Asset,
-        request: &Reconcile,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Ok(stream) = self.planned_stream(&asset.account, &asset.stream) else { return };
+    pub fn reconcile(&mut self, asset: &Asset, request: &Reconcile, cx: &mut ClusterContext<'_>) {
+        let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
         if stream.stream.unsupported().is_some() || request.term == 0 {
             return;
         }
         match &asset.consumer {
             None => self.reconcile_stream(&stream, request, cx),
-            Some(name) => self.reconcile_consumer(&stream, name, request, cx),
+            Some(name) => reconcile_consumer(&stream, name, request, cx),
         }
     }
 
@@ -256,85 +160,38 @@ impl ClusterState {
         cx: &mut ClusterContext<'_>,
     ) {
         let mut consumers =
-            if old.group.desired.is_some() { self.remap_consumers(old) } else { Vec::new() };
-        let stream = self.meta.planned().stream(old.account(), old.name());
+            if old.group.desired.is_some() { self.remap_consumers(old, cx) } else { Vec::new() };
+        let stream = cx.meta.planned().stream(old.account(), old.name());
         let mut all = stream.into_iter().flat_map(|stream| stream.consumers.values());
         let settled = consumers.is_empty() && all.all(|consumer| consumer.group.desired.is_none());
         consumers.retain(|op| {
             let Op::AssignConsumer(new) = op else { return true };
             let current = stream.and_then(|stream| stream.consumers.get(&new.name));
-            !current.is_some_and(|current| self.follows_in_the_old_way(current, old))
+            !current.is_some_and(|current| cx.meta.follows_in_the_old_way(current, old, cx.nodes))
         });
         // A leader of version 2.14 takes the old peers out of the RAFT group without waiting for the consumers. Its
         // successor then asks to unassign those peers, which would delete the consumers' replicas on them.
         let hosts_consumer = |peer: PeerId| {
             stream.is_some_and(|stream| stream.consumers.values().any(|c| c.group.has(peer)))
         };
-        let is_early = self.has_old_peer(&old.group)
+        let is_early = cx.nodes.has_old_peer(&old.group)
             && request.meta_peers.as_ref().is_some_and(|peers| {
                 old.group.peers.iter().any(|peer| !peers.contains(peer) && hosts_consumer(*peer))
             });
-        let next = self.next_group('S', &old.group, old.replicas(), request, settled);
+        let next = next_group('S', &old.group, old.replicas(), request, settled, cx);
         let next = next.filter(|_| !is_early);
         let update = next.map(|group| Op::UpdateStream(old.with_group(group)));
-        self.propose_ops(update.into_iter().chain(consumers).collect(), cx);
-    }
-
-    fn reconcile_consumer(
-        &mut self,
-        stream: &StreamAssignment,
-        name: &str,
-        request: &Reconcile,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Ok(old) = self.planned_consumer(stream.account(), stream.name(), name) else { return };
-        let can_host = |peer: &PeerId| old.group.has(*peer) || stream.group.has(*peer);
-        if old.consumer.unsupported().is_some()
-            || !request.meta_peers.iter().flatten().all(can_host)
-        {
-            return;
-        }
-        let replicas = consumer_replicas(&old.consumer.config, &stream.stream.config);
-        if let Some(group) = self.next_group('C', &old.group, replicas, request, true) {
-            self.propose(Op::AssignConsumer(ConsumerAssignment { group, ..old }), cx);
-        }
-    }
-
-    fn next_group(
-        &mut self,
-        kind: char,
-        old: &Group,
-        replicas: usize,
-        request: &Reconcile,
-        settled: bool,
-    ) -> Option<Group> {
-        let mut group = reconcile(old, replicas, request, settled, &mut || self.random.id())?;
-        match &mut group.desired {
-            // A move that version 2.14 began names no cluster to go to.
-            Some(desired) if old.desired.is_none() => {
-                let node = desired.peers.first().and_then(|peer| self.nodes.get(*peer));
-                desired.cluster = node.map_or(&old.cluster, |node| &node.cluster).clone();
-            }
-            // The log is deleted; a new name keeps a later scale-up from finding its remains.
-            None if group.peers.len() == 1 => {
-                group.name = group_name(kind, 1, group.storage, &mut self.random);
-            }
-            _ => {}
-        }
-        if let Some(desired) = group.desired.as_ref().filter(|_| self.has_old_peer(&group)) {
-            // A leader of version 2.14 would take the last peers for those that stay.
-            let stays = desired.peers.clone();
-            group.peers.sort_by_key(|peer| stays.contains(peer));
-        }
-        Some(group)
+        cx.propose_ops(update.into_iter().chain(consumers).collect());
     }
 
     /// Replaces the peers that have left the meta group and fills missing replicas, on `newcomer` alone if there
     /// is one.
-    pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut ClusterContext<'_>) {
-        let streams = self.supported_streams();
-        self.add_stream_tasks(streams, move |cluster, old, cx| cluster.heal(old, newcomer, cx));
-        self.run_leader_tasks(cx);
+    pub fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut ClusterContext<'_>) {
+        let streams = supported_streams(cx);
+        self.add_stream_tasks(streams, move |reconciler, old, cx| {
+            reconciler.heal(old, newcomer, cx)
+        });
+        self.run_tasks(cx);
     }
 
     fn heal(
@@ -343,7 +200,7 @@ impl ClusterState {
         newcomer: Option<PeerId>,
         cx: &mut ClusterContext<'_>,
     ) {
-        let members = self.meta_members();
+        let members = cx.meta_members();
         let is_other = |peer: &PeerId| newcomer.is_some_and(|newcomer| newcomer != *peer);
         let ignored: Vec<PeerId> = members.iter().copied().filter(is_other).collect();
         let involved = old.group.peers.iter().chain(old.target_peers()).copied();
@@ -352,15 +209,145 @@ impl ClusterState {
         gone.dedup();
         let needs_peers = !gone.is_empty() || old.target_peers().len() < old.replicas();
         let group = needs_peers
-            .then(|| self.plan(|p, _| p.replace_peers(old, &gone, Departure::Remove, &ignored)));
+            .then(|| cx.plan(|p, _| p.replace_peers(old, &gone, Departure::Remove, &ignored)));
         match group.flatten() {
             Some(group) => self.propose_stream_change(old.with_group(group), cx),
             // A leader of version 2.14 is still moving the consumers itself.
             None if old.group.peers.len() > old.replicas() => {}
             None => {
-                let consumers = self.remap_consumers(old);
-                self.propose_ops(consumers, cx);
+                let consumers = self.remap_consumers(old, cx);
+                cx.propose_ops(consumers);
             }
         }
     }
+}
+
+/// Refuses to move a single replica between Go servers of 2.14 and of 2.15. The newer one needs further
+/// assignments for that, and the first of them makes the older one stop replicating.
+pub(crate) fn check_single_move(
+    group: &Group,
+    replicas: usize,
+    cx: &mut ClusterContext<'_>,
+) -> Result<(), ApiError> {
+    let mut peers = group.peers.iter().chain(group.target(0));
+    if replicas == 1
+        && group.peers.len() == 1
+        && cx.nodes.has_old_peer(group)
+        && peers.any(|peer| is_new_go_server(*peer, cx))
+    {
+        let text = "a single replica cannot move between Go servers of versions 2.14 and 2.15";
+        return Err(ErrorKind::StreamUpdate.with(text));
+    }
+    Ok(())
+}
+
+/// The streams that this server may change.
+pub(crate) fn supported_streams(cx: &ClusterContext<'_>) -> Vec<Arc<StreamAssignment>> {
+    let all = cx.meta.planned().all().map(|stream| &stream.assignment);
+    all.filter(|found| found.stream.unsupported().is_none()).cloned().collect()
+}
+
+/// A peer that has left a stream has deleted its consumers. If `new` brings it back before all of them were remapped,
+/// the others are remapped now: they would seem to run there.
+fn remap_before_return(new: &StreamAssignment, cx: &mut ClusterContext<'_>) {
+    let Some(stream) = cx.meta.planned().stream(new.account(), new.name()) else { return };
+    let old = stream.assignment.clone();
+    let mut peers = stream.consumers.values().flat_map(|consumer| &consumer.group.peers);
+    if peers.any(|peer| !old.group.has(*peer) && new.group.involves(*peer)) {
+        let ops = remap_with_desired_states(&old, cx);
+        cx.propose_ops(ops);
+    }
+}
+
+/// Proposes a consumer's new assignment.
+pub(crate) fn propose_consumer_change(mut new: ConsumerAssignment, cx: &mut ClusterContext<'_>) {
+    if let Ok(stream) = cx.meta.planned_stream(new.account(), &new.stream) {
+        fit_to_old_peers(&mut new, &stream, cx);
+    }
+    cx.propose(Op::AssignConsumer(new));
+}
+
+/// Gives a consumer's change the form of version 2.14, which assigns new peers at once. It keeps its desired state
+/// until its stream is assigned to them: a server refuses a consumer whose stream it does not host.
+fn fit_to_old_peers(
+    consumer: &mut ConsumerAssignment,
+    stream: &StreamAssignment,
+    cx: &mut ClusterContext<'_>,
+) {
+    let Some(desired) = &consumer.group.desired else { return };
+    let is_hosted = desired.peers.iter().all(|peer| stream.group.has(*peer));
+    if is_hosted && cx.nodes.has_old_peer(&stream.group) {
+        let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
+        cx.plan_without_loads(|p| p.without_desired_state(&mut consumer.group, replicas));
+    }
+}
+
+/// The operations that bring a stream's consumers onto its target peers, whatever versions those run.
+pub(crate) fn remap_with_desired_states(
+    stream: &StreamAssignment,
+    cx: &mut ClusterContext<'_>,
+) -> Vec<Op> {
+    remap_step(stream, "", usize::MAX, cx).0
+}
+
+/// At most `limit` of those operations, for the consumers from the name `first` on, and the name to go on with.
+fn remap_step(
+    stream: &StreamAssignment,
+    first: &str,
+    limit: usize,
+    cx: &mut ClusterContext<'_>,
+) -> (Vec<Op>, Option<String>) {
+    cx.plan_with(&Loads::new(), |planner, planned| {
+        let found = planned.stream(stream.account(), stream.name());
+        let names = (Bound::Included(first), Bound::Unbounded);
+        let mut rest = found.into_iter().flat_map(|found| found.consumers.range::<str, _>(names));
+        let ops = rest.by_ref().filter_map(|(_, old)| planner.remap_consumer(old, stream));
+        (ops.take(limit).collect(), rest.next().map(|(name, _)| name.clone()))
+    })
+}
+
+fn reconcile_consumer(
+    stream: &StreamAssignment,
+    name: &str,
+    request: &Reconcile,
+    cx: &mut ClusterContext<'_>,
+) {
+    let Ok(old) = cx.meta.planned_consumer(stream.account(), stream.name(), name) else { return };
+    let can_host = |peer: &PeerId| old.group.has(*peer) || stream.group.has(*peer);
+    if old.consumer.unsupported().is_some() || !request.meta_peers.iter().flatten().all(can_host) {
+        return;
+    }
+    let replicas = consumer_replicas(&old.consumer.config, &stream.stream.config);
+    if let Some(group) = next_group('C', &old.group, replicas, request, true, cx) {
+        cx.propose(Op::AssignConsumer(ConsumerAssignment { group, ..old }));
+    }
+}
+
+fn next_group(
+    kind: char,
+    old: &Group,
+    replicas: usize,
+    request: &Reconcile,
+    settled: bool,
+    cx: &mut ClusterContext<'_>,
+) -> Option<Group> {
+    let mut group = reconcile(old, replicas, request, settled, &mut || cx.random.id())?;
+    match &mut group.desired {
+        // A move that version 2.14 began names no cluster to go to.
+        Some(desired) if old.desired.is_none() => {
+            let node = desired.peers.first().and_then(|peer| cx.nodes.get(*peer));
+            desired.cluster = node.map_or(&old.cluster, |node| &node.cluster).clone();
+        }
+        // The log is deleted; a new name keeps a later scale-up from finding its remains.
+        None if group.peers.len() == 1 => {
+            group.name = group_name(kind, 1, group.storage, cx.random);
+        }
+        _ => {}
+    }
+    if let Some(desired) = group.desired.as_ref().filter(|_| cx.nodes.has_old_peer(&group)) {
+        // A leader of version 2.14 would take the last peers for those that stay.
+        let stays = desired.peers.clone();
+        group.peers.sort_by_key(|peer| stays.contains(peer));
+    }
+    Some(group)
 }

@@ -6,15 +6,18 @@
 //! Unlike the reference, a replica whose group has no leader is not healthy: a rolling restart that went on at that
 //! moment could take the group's quorum away.
 
+use super::info::ClusterView;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::assignments::Stream;
 use crate::meta::group::Group;
 use crate::raft::{State, Time};
+use crate::shard::ServerShard;
+use crate::shard::assets::failures::Failures;
 use crate::shard::assets::local_id;
 use crate::shard::control::asset;
-use crate::shard::{ClusterState, ServerShard};
+use crate::shard::meta::membership::quorum_report;
 use jetstream::quote::quote;
-use jetstream::shard::{AssetId, GroupId, Shard, StoredStreams, Unhealthy};
+use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
 use jetstream::util::time::Timestamp;
 use std::ops::Bound::{Included, Unbounded};
 
@@ -48,7 +51,7 @@ impl ServerShard {
     /// Why the meta layer of this server is not ready; `None` if it is, and on any shard but the meta shard.
     pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
         let cluster = self.meta_shard()?;
-        cluster.meta_problem(now.saturating_since(cluster.since))
+        meta_problem(cluster.view(&self.engine, now), cluster.state.leadership.is_meta_observer())
     }
 
     /// Checks the streams and consumers that this shard stores or, in a cluster, is assigned. An empty name
@@ -66,65 +69,27 @@ impl ServerShard {
             check.problems = self.engine.check_assets(names, stored).err().unwrap_or_default();
             return;
         };
-        let time = now.saturating_since(cluster.since);
-        Check { cluster, engine: &self.engine, now, time }.assets(names, check);
-    }
-}
-
-impl ClusterState {
-    fn meta_problem(&self, time: Time) -> Option<String> {
-        let raft = self.groups.raft(self.meta.id);
-        let is_closed = raft.is_some_and(|raft| raft.state() == State::Closed);
-        if let Some(error) = &self.meta.failure {
-            let step = if is_closed || raft.is_none() { "write" } else { "apply" };
-            return Some(format!("JetStream meta layer {step} error: {error}"));
-        }
-        if is_closed {
-            return Some("JetStream meta layer is not running".to_owned());
-        }
-        let has_leader = raft.is_some_and(|raft| raft.leader().is_some());
-        let text = if self.meta.assignments().is_recovering() {
-            "JetStream is still recovering meta layer"
-        } else if !has_leader {
-            "JetStream has not established contact with a meta leader"
-        } else if raft.is_some_and(|raft| !raft.current(time) || raft.damaged()) {
-            "JetStream is not current with the meta leader"
-        } else {
-            return None;
-        };
-        Some(if has_leader {
-            format!("{text}{}", self.awaited_peers(self.meta.id))
-        } else {
-            format!("{text}: {}", self.quorum_report())
-        })
-    }
-
-    /// A message suffix naming the peers that a damaged member must hear from; empty if there are none.
-    fn awaited_peers(&self, id: GroupId) -> String {
-        let awaited = self.groups.raft(id).map(|raft| raft.waits_for()).unwrap_or_default();
-        if awaited.is_empty() {
-            return String::new();
-        }
-        format!(
-            ": its log is damaged or empty, and it has to hear from {}; \
-             remove the servers that are lost for good",
-            self.nodes.names(&awaited)
-        )
+        let (failures, since) = (cluster.state.hosting.failures(), cluster.services.since);
+        Check { cluster: cluster.view(&self.engine, now), failures, since, now }
+            .assets(names, check);
     }
 }
 
 /// One health check of the assigned streams and consumers.
 struct Check<'a> {
-    cluster: &'a ClusterState,
-    engine: &'a Shard,
+    cluster: ClusterView<'a>,
+    failures: &'a Failures,
+    /// When this server started.
+    since: Timestamp,
     now: Timestamp,
-    time: Time,
 }
 
 impl Check<'_> {
     fn assets(&self, names: [&str; 3], check: &mut HealthCheck) {
-        let ([account, stream, _], shard) = (names, self.cluster.shard);
-        if self.cluster.is_meta_shard() || !(stream.is_empty() || shard.holds(account, stream)) {
+        let ([account, stream, _], shard) = (names, self.cluster.engine.shard());
+        if self.cluster.shards.is_meta_shard()
+            || !(stream.is_empty() || shard.holds(account, stream))
+        {
             return;
         }
         let streams = match self.selected_streams(names) {
@@ -151,7 +116,7 @@ impl Check<'_> {
             };
             left = rest;
             let problems = &mut check.problems;
-            if !self.engine.accounts().is_enabled(account) {
+            if !self.cluster.engine.accounts().is_enabled(account) {
                 if problems.last().is_none_or(|last| last.account != account) {
                     let text = format!(
                         "JetStream can not lookup account {}: account missing",
@@ -225,9 +190,9 @@ impl Check<'_> {
     }
 
     fn stream_problem(&self, assignment: &StreamAssignment) -> Option<String> {
-        let Check { cluster, engine, time, .. } = *self;
+        let ClusterView { engine, time, assets, .. } = self.cluster;
         let stream = asset(assignment.account(), assignment.name(), None);
-        if let Some(error) = cluster.control.failures.get(&stream) {
+        if let Some(error) = self.failures.get(&stream) {
             return Some(format!("stream assignment error: {error}"));
         }
         let Some(local) = local_id(&stream, engine).and_then(AssetId::stream) else {
@@ -239,12 +204,12 @@ impl Check<'_> {
         if !assignment.group.is_replicated() {
             return None;
         }
-        let found = cluster
-            .groups_of
-            .get(&local.into())
-            .and_then(|id| Some((*id, cluster.stream_replicas.get(id)?)));
+        let found = assets
+            .replicas()
+            .group_id(local)
+            .and_then(|id| Some((id, assets.replicas().stream(id)?)));
         let Some((id, replica)) = found else { return Some("group node missing".to_owned()) };
-        if let Some(error) = &replica.failure {
+        if let Some(error) = replica.failure() {
             return Some(self.write_error(id, "stream", error));
         }
         if let Some((first, last)) = engine.stream(local).and_then(|stream| stream.lost()) {
@@ -252,37 +217,35 @@ impl Check<'_> {
                 "stream awaits the repair of messages between {first} and {last}"
             ));
         }
-        let progress = &replica.progress;
+        let progress = replica.progress();
         if progress.catch_up.is_some() || progress.snapshot.is_some() {
             return Some("stream catching up".to_owned());
         }
         if progress.current_at.is_some_and(|at| time < at + RECENTLY) {
             return None;
         }
-        self.group_problem(id, &assignment.group, replica.leads.is_some())
+        self.group_problem(id, &assignment.group, replica.leads())
     }
 
     fn consumer_problem(&self, assignment: &ConsumerAssignment) -> Option<String> {
-        let Check { cluster, engine, now, .. } = *self;
+        let ClusterView { engine, assets, .. } = self.cluster;
         let consumer = asset(assignment.account(), &assignment.stream, Some(&assignment.name));
-        if let Some(error) = cluster.control.failures.get(&consumer) {
+        if let Some(error) = self.failures.get(&consumer) {
             return Some(format!("consumer assignment error: {error}"));
         }
-        let id = cluster.group_of(&consumer, engine);
-        let found = id.and_then(|id| Some((id, cluster.consumers.get(&id)?)));
+        let id = assets.replicas().group_of(&consumer, engine);
+        let found = id.and_then(|id| Some((id, assets.replicas().consumer(id)?)));
         if let Some((id, replica)) = found
-            && let Some(error) = &replica.failure
+            && let Some(error) = replica.failure()
         {
             return Some(self.write_error(id, "consumer", error));
         }
         let created = assignment.created.to_timestamp();
-        if created > cluster.since && now.saturating_since(created) < NEW_CONSUMER {
+        if created > self.since && self.now.saturating_since(created) < NEW_CONSUMER {
             return None;
         }
         match found {
-            Some((id, replica)) => {
-                self.group_problem(id, &assignment.group, replica.leads.is_some())
-            }
+            Some((id, replica)) => self.group_problem(id, &assignment.group, replica.leads()),
             None if local_id(&consumer, engine).is_none() => Some("consumer not found".to_owned()),
             None => assignment.group.is_replicated().then(|| "group node missing".to_owned()),
         }
@@ -297,7 +260,7 @@ impl Check<'_> {
 
     /// `leads` is set once a leader has applied its whole log.
     fn group_problem(&self, id: GroupId, group: &Group, leads: bool) -> Option<String> {
-        let Check { cluster, time, .. } = *self;
+        let (cluster, time) = (self.cluster, self.cluster.time);
         let Some(raft) = cluster.groups.raft(id) else {
             return Some("group node missing".to_owned());
         };
@@ -308,11 +271,51 @@ impl Check<'_> {
         if is_current {
             return None;
         }
-        let mut details = cluster.awaited_peers(id);
+        let mut details = awaited_peers(cluster, id);
         let offline = cluster.offline_peers(group);
         if details.is_empty() && raft.leader().is_none() && !offline.is_empty() {
             details = format!(": no leader; missing: {}", cluster.nodes.names(&offline));
         }
         Some(format!("group node unhealthy{details}"))
     }
+}
+
+fn meta_problem(view: ClusterView<'_>, is_observer: bool) -> Option<String> {
+    let raft = view.groups.raft(view.meta.id());
+    let is_closed = raft.is_some_and(|raft| raft.state() == State::Closed);
+    if let Some(error) = view.meta.failure() {
+        let step = if is_closed || raft.is_none() { "write" } else { "apply" };
+        return Some(format!("JetStream meta layer {step} error: {error}"));
+    }
+    if is_closed {
+        return Some("JetStream meta layer is not running".to_owned());
+    }
+    let has_leader = raft.is_some_and(|raft| raft.leader().is_some());
+    let text = if view.meta.assignments().is_recovering() {
+        "JetStream is still recovering meta layer"
+    } else if !has_leader {
+        "JetStream has not established contact with a meta leader"
+    } else if raft.is_some_and(|raft| !raft.current(view.time) || raft.damaged()) {
+        "JetStream is not current with the meta leader"
+    } else {
+        return None;
+    };
+    Some(if has_leader {
+        format!("{text}{}", awaited_peers(view, view.meta.id()))
+    } else {
+        format!("{text}: {}", quorum_report(raft, view.nodes, is_observer))
+    })
+}
+
+/// A message suffix naming the peers that a damaged member must hear from; empty if there are none.
+fn awaited_peers(view: ClusterView<'_>, id: GroupId) -> String {
+    let awaited = view.groups.raft(id).map(|raft| raft.waits_for()).unwrap_or_default();
+    if awaited.is_empty() {
+        return String::new();
+    }
+    format!(
+        ": its log is damaged or empty, and it has to hear from {}; \
+             remove the servers that are lost for good",
+        view.nodes.names(&awaited)
+    )
 }

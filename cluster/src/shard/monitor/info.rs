@@ -1,52 +1,72 @@
 //! The `cluster` object in the info of streams and consumers.
+//!
+//! Invariant: a [`ClusterView`] only reads, so monitoring cannot change what it shows.
 
 use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
+use crate::meta::nodes::Nodes;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
-use crate::shard::assets::local_id;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::assets::{Assets, local_id};
+use crate::shard::context::Services;
+use crate::shard::exchange::Shards;
+use crate::shard::groups::Groups;
+use crate::shard::meta::state::Meta;
+use crate::shard::{ClusterContext, Settings};
 use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
 use jetstream::shard::{AssetId, GroupId, Shard, StreamView};
+use jetstream::util::time::Timestamp;
 
 /// A replica that has been silent this long is not current, whatever its last known lag.
 const SILENT: Time = Time::from_secs(10);
 
-impl ClusterState {
-    /// Gives the engine the cluster details for a local asset's next info response. Alternates are listed only for a
-    /// `client`.
-    pub(crate) fn show_asset(
-        &self,
-        asset: &Asset,
-        client: Option<&Requester>,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Some(local) = local_id(asset, cx.engine) else { return };
-        let cluster = self.cluster_info(asset, cx.engine, cx.time);
-        let local = match local {
-            AssetId::Stream(id) => id,
-            AssetId::Consumer(id) => {
-                if let Some(entry) = cx.engine.consumer_mut(id) {
-                    entry.show(cluster);
-                }
-                return;
-            }
-        };
-        let Some(stream) = self.meta.assignments().stream(&asset.account, &asset.stream) else {
-            return;
-        };
-        let config = &stream.assignment.stream.config;
-        let view = StreamView {
-            cluster,
-            consumers: stream.consumers.len() as u64,
-            alternates: client.map(|client| self.alternates(asset, client)).unwrap_or_default(),
-            placement: config.placement.clone(),
-            retention: config.retention,
-        };
-        if let Some(entry) = cx.engine.entry_mut(local) {
-            entry.show_stream(view);
+/// What a shard knows of the cluster at one moment. It can change nothing.
+#[derive(Clone, Copy)]
+pub(crate) struct ClusterView<'a> {
+    pub engine: &'a Shard,
+    /// Monotonic time.
+    pub time: Time,
+    pub settings: &'a Settings,
+    pub own: PeerId,
+    pub groups: &'a Groups,
+    pub nodes: &'a Nodes,
+    pub meta: &'a Meta,
+    pub shards: &'a Shards,
+    pub assets: &'a Assets,
+}
+
+impl<'a> ClusterView<'a> {
+    /// The view between calls from the driver.
+    pub fn new(
+        assets: &'a Assets,
+        services: &'a Services,
+        engine: &'a Shard,
+        now: Timestamp,
+    ) -> ClusterView<'a> {
+        let Services { settings, own, since, groups, nodes, meta, shards, .. } = services;
+        let time = now.saturating_since(*since);
+        ClusterView { engine, time, settings, own: *own, groups, nodes, meta, shards, assets }
+    }
+
+    /// The view during one.
+    pub fn of(assets: &'a Assets, cx: &'a ClusterContext<'_>) -> ClusterView<'a> {
+        let ClusterContext { engine, time, settings, own, groups, nodes, meta, shards, .. } = cx;
+        ClusterView {
+            engine,
+            time: *time,
+            settings,
+            own: *own,
+            groups,
+            nodes,
+            meta,
+            shards,
+            assets,
         }
+    }
+
+    pub fn meta_members(&self) -> &'a [PeerId] {
+        self.shards.meta_members(self.meta, self.groups)
     }
 
     /// A stream and its mirrors, the nearest to the client first; nothing if it has no mirror.
@@ -64,7 +84,7 @@ impl ClusterState {
                 cluster: other.group.cluster.clone(),
             })
             .collect();
-        let nearest = self.nearest_clusters(client);
+        let nearest = self.settings.nearest_clusters(client);
         alternates.sort_by_key(|alternate| {
             nearest.iter().position(|cluster| *cluster == alternate.cluster).unwrap_or(usize::MAX)
         });
@@ -72,11 +92,16 @@ impl ClusterState {
     }
 
     /// The peers of an asset as this server sees them.
-    pub(crate) fn cluster_info(&self, asset: &Asset, engine: &Shard, now: Time) -> ClusterInfo {
+    pub fn cluster_info(&self, asset: &Asset) -> ClusterInfo {
         let name = self.settings.cluster.clone();
-        let running =
-            self.group_of(asset, engine).and_then(|id| Some((id, self.control.assets.get(id)?)));
-        let (Some((id, running)), Some((group, _))) = (running, self.assigned_group(asset)) else {
+        let running = self
+            .assets
+            .replicas()
+            .group_of(asset, self.engine)
+            .and_then(|id| Some((id, self.assets.registry().get(id)?)));
+        let (Some((id, running)), Some((group, _))) =
+            (running, self.meta.assigned_group(asset, self.nodes))
+        else {
             return ClusterInfo {
                 name,
                 leader: self.settings.server_name.clone(),
@@ -84,8 +109,8 @@ impl ClusterState {
             };
         };
         let leader = self.groups.raft(id).and_then(|raft| raft.leader());
-        let leader = leader.filter(|_| !self.groups.is_isolated_leader(id, now));
-        let mut replicas = self.replica_infos(id, &group.peers, now);
+        let leader = leader.filter(|_| !self.groups.is_isolated_leader(id, self.time));
+        let mut replicas = self.replica_infos(id, &group.peers);
         replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
         ClusterInfo {
             name,
@@ -100,25 +125,22 @@ impl ClusterState {
     }
 
     /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others' progress.
-    pub(crate) fn replica_infos(
-        &self,
-        id: GroupId,
-        peers: &[PeerId],
-        now: Time,
-    ) -> Vec<ReplicaInfo> {
+    pub fn replica_infos(&self, id: GroupId, peers: &[PeerId]) -> Vec<ReplicaInfo> {
         let raft = self.groups.raft(id);
         let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
         let leader = raft.and_then(|raft| raft.leader());
         let info = |peer: &PeerId| {
             let found = progress.iter().find(|replica| replica.peer == *peer);
-            let silence = found.map(|found| now.saturating_sub(found.last_seen));
+            let silence = found.map(|found| self.time.saturating_sub(found.last_seen));
             let lag = self
-                .catch_up_lag(id, &peer.to_string())
+                .assets
+                .replicas()
+                .catch_up_lag(id, *peer)
                 .or(found.map(|found| found.lag))
                 .unwrap_or(0);
             let is_member = raft.is_some_and(|raft| raft.members().peers.contains(peer));
             let keeps_up = lag == 0 && silence.is_some_and(|silence| silence < SILENT);
-            let info = self.peer_info(*peer);
+            let info = peer_info(*peer, self.nodes);
             ReplicaInfo {
                 current: leader == Some(*peer) || (is_member && keeps_up && !info.offline),
                 active: silence.map_or(0, |ago| u64::try_from(ago.as_nanos()).unwrap_or(u64::MAX)),
@@ -132,14 +154,8 @@ impl ClusterState {
         replicas
     }
 
-    /// A peer's name and online state, without its replication progress.
-    pub(crate) fn peer_info(&self, peer: PeerId) -> ReplicaInfo {
-        let (name, offline) = (self.nodes.name(peer), !self.nodes.is_online(peer));
-        ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
-    }
-
     fn desired_info(&self, id: GroupId, group: &Group) -> Option<DesiredInfo> {
-        let status = self.control.migrations.status(id).cloned();
+        let status = self.assets.migrations().status(id).cloned();
         let Some(desired) = &group.desired else {
             let is_changing = self.groups.raft(id)?.members().peers.len() != group.peers.len();
             return status
@@ -149,7 +165,7 @@ impl ClusterState {
         let peers = desired.peers.iter().filter(|_| !desired.scale_down);
         Some(DesiredInfo {
             name: desired.cluster.clone(),
-            replicas: peers.map(|peer| self.peer_info(*peer)).collect(),
+            replicas: peers.map(|peer| peer_info(*peer, self.nodes)).collect(),
             origin: desired.origin.as_ref().map(|origin| DesiredOrigin {
                 replicas: origin.replicas,
                 placement: origin.placement.clone(),
@@ -158,4 +174,47 @@ impl ClusterState {
             status,
         })
     }
+}
+
+/// Gives the engine the cluster details for a local asset's next info response. Alternates are listed only for a
+/// `client`.
+pub(crate) fn show_asset(
+    asset: &Asset,
+    client: Option<&Requester>,
+    assets: &Assets,
+    cx: &mut ClusterContext<'_>,
+) {
+    let Some(local) = local_id(asset, cx.engine) else { return };
+    let cluster = ClusterView::of(assets, cx).cluster_info(asset);
+    let local = match local {
+        AssetId::Stream(id) => id,
+        AssetId::Consumer(id) => {
+            if let Some(entry) = cx.engine.consumer_mut(id) {
+                entry.show(cluster);
+            }
+            return;
+        }
+    };
+    let Some(stream) = cx.meta.assignments().stream(&asset.account, &asset.stream) else {
+        return;
+    };
+    let config = &stream.assignment.stream.config;
+    let view = StreamView {
+        cluster,
+        consumers: stream.consumers.len() as u64,
+        alternates: client
+            .map(|client| ClusterView::of(assets, cx).alternates(asset, client))
+            .unwrap_or_default(),
+        placement: config.placement.clone(),
+        retention: config.retention,
+    };
+    if let Some(entry) = cx.engine.entry_mut(local) {
+        entry.show_stream(view);
+    }
+}
+
+/// A peer's name and online state, without its replication progress.
+pub(crate) fn peer_info(peer: PeerId, nodes: &Nodes) -> ReplicaInfo {
+    let (name, offline) = (nodes.name(peer), !nodes.is_online(peer));
+    ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
 }

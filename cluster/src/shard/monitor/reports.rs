@@ -3,15 +3,17 @@
 //!
 //! Every report is this server's view. Only a group's leader knows the progress of the other members.
 
+use super::info::ClusterView;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
+use crate::shard::context::Services;
 use crate::shard::control::asset;
-use crate::shard::{ClusterState, ServerShard, meta};
+use crate::shard::{ServerShard, meta};
 use jetstream::api::responses::ReplicaInfo;
-use jetstream::shard::{AccountDetail, ConsumerRaftGroup, GroupId, Shard, StreamDetail};
+use jetstream::shard::{AccountDetail, ConsumerRaftGroup, GroupId, StreamDetail};
 use jetstream::types::StreamState;
 use jetstream::util::time::Timestamp;
 use serde::Serialize;
@@ -171,13 +173,13 @@ impl ServerShard {
     /// The meta group; `None` on any shard but the meta shard.
     pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
         let cluster = self.meta_shard()?;
-        Some(cluster.meta_report(now.saturating_since(cluster.since)))
+        Some(cluster.view(&self.engine, now).meta_report(cluster.state.router.waiting()))
     }
 
     /// A value that is cheap to compute and changes with the main figures of [`ServerShard::meta_report`].
     pub fn meta_fingerprint(&self) -> Option<(Option<PeerId>, bool, usize)> {
-        let cluster = self.meta_shard()?;
-        Some((cluster.meta.leader, cluster.meta.leads.is_some(), cluster.ha_assets()))
+        let Services { meta, shards, .. } = &self.meta_shard()?.services;
+        Some((meta.leader(), meta.leads(), shards.shared().ha_assets()))
     }
 
     /// How many streams and consumers this shard leads. It leads all that are not replicated.
@@ -186,10 +188,7 @@ impl ServerShard {
         let Some(cluster) = self.cluster.as_deref() else {
             return (totals.streams, totals.consumers);
         };
-        let streams =
-            cluster.stream_replicas.values().filter(|replica| replica.leads.is_none()).count();
-        let consumers =
-            cluster.consumers.values().filter(|replica| replica.leads.is_none()).count();
+        let (streams, consumers) = cluster.state.assets.replicas().follower_counts();
         (totals.streams.saturating_sub(streams), totals.consumers.saturating_sub(consumers))
     }
 
@@ -197,12 +196,12 @@ impl ServerShard {
     /// consumer, and with `raft` the names of their groups. A single server adds nothing.
     pub fn add_cluster_details(&self, account: &mut AccountDetail, raft: bool, now: Timestamp) {
         let Some(cluster) = self.cluster.as_deref() else { return };
-        let time = now.saturating_since(cluster.since);
-        let (total, errors) = cluster.control.usage.remote_api_counts(&account.id);
+        let view = cluster.view(&self.engine, now);
+        let (total, errors) = cluster.state.usage.remote_api_counts(&account.id);
         account.api.total = account.api.total.saturating_add(total);
         account.api.errors = account.api.errors.saturating_add(errors);
         for stream in &mut account.stream_detail {
-            cluster.add_details(&account.id, stream, raft, &self.engine, time);
+            view.add_details(&account.id, stream, raft);
         }
     }
 
@@ -213,48 +212,39 @@ impl ServerShard {
         now: Timestamp,
     ) -> Option<Vec<GroupReport>> {
         let cluster = self.cluster.as_deref()?;
-        let time = now.saturating_since(cluster.since);
-        let system = asset(&cluster.settings.system_account, "", None);
-        let assets = cluster.control.assets.iter();
+        let view = cluster.view(&self.engine, now);
+        let system = asset(&view.settings.system_account, "", None);
+        let assets = view.assets.registry().iter();
         let assets = assets.map(|(id, found)| (id, &found.asset, found.group.as_str()));
-        let meta = cluster.is_meta_shard().then_some((cluster.meta.id, &system, meta::NAME));
+        let meta = view.shards.is_meta_shard().then_some((view.meta.id(), &system, meta::NAME));
         let all = meta.into_iter().chain(assets);
         let wanted = all.filter(|(_, asset, name)| is_wanted(asset, name));
-        Some(
-            wanted
-                .filter_map(|(id, asset, name)| cluster.group_report(id, asset, name, time))
-                .collect(),
-        )
+        Some(wanted.filter_map(|(id, asset, name)| view.group_report(id, asset, name)).collect())
     }
 
     /// The streams whose replicas are behind or missing, on whichever servers, as far as they hash to this shard.
     pub fn degraded_streams(&self, now: Timestamp) -> Vec<DegradedStream> {
         let Some(cluster) = self.cluster.as_deref() else { return Vec::new() };
-        let time = now.saturating_since(cluster.since);
-        let all = cluster.meta.assignments().all().map(|stream| &stream.assignment);
-        all.filter(|stream| cluster.shard.holds(stream.account(), stream.name()))
-            .filter_map(|stream| cluster.degraded(stream, &self.engine, time))
+        let view = cluster.view(&self.engine, now);
+        let all = view.meta.assignments().all().map(|stream| &stream.assignment);
+        all.filter(|stream| self.engine.shard().holds(stream.account(), stream.name()))
+            .filter_map(|stream| view.degraded(stream))
             .collect()
     }
 }
 
-impl ClusterState {
-    fn ha_assets(&self) -> usize {
-        1 + self.shards.shared.groups.get()
-    }
-
+impl ClusterView<'_> {
     /// The peers of a group whose servers are not reachable.
-    pub(crate) fn offline_peers(&self, group: &Group) -> Vec<PeerId> {
+    pub fn offline_peers(&self, group: &Group) -> Vec<PeerId> {
         group.peers.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect()
     }
 
-    fn meta_report(&self, time: Time) -> MetaReport {
-        let id = self.meta.id;
+    fn meta_report(&self, pending: usize) -> MetaReport {
+        let id = self.meta.id();
         let (raft, log) = (self.groups.raft(id), self.groups.log(id));
         let leader = raft.and_then(Raft::leader);
-        let mut replicas = self.replica_infos(id, self.meta_members(), time);
+        let mut replicas = self.replica_infos(id, self.meta_members());
         replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
-        let pending = self.control.requests.len();
         let pending_entries = raft.map_or(0, |raft| raft.last().index.0 - raft.log_start().index.0);
         MetaReport {
             name: self.settings.cluster.clone(),
@@ -275,24 +265,17 @@ impl ClusterState {
                     .map_or(0, |log| log.state().bytes),
                 last_time: log.map(|log| log.last_snapshot()).unwrap_or_default(),
             },
-            is_leader: self.meta.leads.is_some(),
-            ha_assets: self.ha_assets(),
+            is_leader: self.meta.leads(),
+            ha_assets: self.shards.shared().ha_assets(),
         }
     }
 
-    fn add_details(
-        &self,
-        account: &str,
-        stream: &mut StreamDetail,
-        raft: bool,
-        engine: &Shard,
-        time: Time,
-    ) {
+    fn add_details(&self, account: &str, stream: &mut StreamDetail, raft: bool) {
         let name = stream.name.as_str();
-        stream.cluster = Some(self.cluster_info(&asset(account, name, None), engine, time));
+        stream.cluster = Some(self.cluster_info(&asset(account, name, None)));
         for consumer in stream.consumer_detail.iter_mut().chain(&mut stream.direct_consumer_detail)
         {
-            let info = self.cluster_info(&asset(account, name, Some(&consumer.name)), engine, time);
+            let info = self.cluster_info(&asset(account, name, Some(&consumer.name)));
             consumer.cluster = Some(Box::new(info));
         }
         let Some(assigned) = self.meta.assignments().stream(account, name) else { return };
@@ -313,17 +296,12 @@ impl ClusterState {
     }
 
     fn is_catching_up(&self, id: GroupId, raft: &Raft) -> bool {
-        let replica = self.stream_replicas.get(&id);
-        raft.is_catching_up() || replica.is_some_and(|replica| replica.progress.catch_up.is_some())
+        let replica = self.assets.replicas().stream(id);
+        raft.is_catching_up()
+            || replica.is_some_and(|replica| replica.progress().catch_up.is_some())
     }
 
-    fn group_report(
-        &self,
-        id: GroupId,
-        asset: &Asset,
-        name: &str,
-        time: Time,
-    ) -> Option<GroupReport> {
+    fn group_report(&self, id: GroupId, asset: &Asset, name: &str) -> Option<GroupReport> {
         let (raft, log) = (self.groups.raft(id)?, self.groups.log(id)?);
         let ((committed, applied), hard_state) = (raft.progress(), raft.hard_state());
         let (followers, known) = (raft.replicas(), raft.committed_members());
@@ -337,12 +315,11 @@ impl ClusterState {
                 known: known.peers.contains(peer),
                 online: self.nodes.is_online(*peer),
                 lag: follower.map(|follower| follower.lag),
-                silence: last_seen.map(|last_seen| time.saturating_sub(last_seen)),
+                silence: last_seen.map(|last_seen| self.time.saturating_sub(last_seen)),
             }
         };
-        let running = self.control.assets.get(id);
-        let leads_meta =
-            self.meta.leader_since.filter(|_| id == self.meta.id && self.meta.leads.is_some());
+        let running = self.assets.registry().get(id);
+        let leads_meta = self.meta.leader_since().filter(|_| id == self.meta.id());
         Some(GroupReport {
             name: name.to_owned(),
             asset: asset.clone(),
@@ -383,22 +360,16 @@ impl ClusterState {
         })
     }
 
-    fn degraded(
-        &self,
-        stream: &StreamAssignment,
-        engine: &Shard,
-        time: Time,
-    ) -> Option<DegradedStream> {
+    fn degraded(&self, stream: &StreamAssignment) -> Option<DegradedStream> {
         let (group, replicas) = (&stream.group, stream.replicas());
         let offline = self.offline_peers(group);
-        let local = engine.hosted(stream.account(), stream.name());
-        let id = local.and_then(|local| self.groups_of.get(&local.into()).copied());
+        let local = self.engine.hosted(stream.account(), stream.name());
+        let id = local.and_then(|local| self.assets.replicas().group_id(local));
         let member = id.and_then(|id| Some((id, self.groups.raft(id)?)));
         let leader = member.and_then(|(_, raft)| raft.leader());
         let unavailable =
             leader.is_none() && (member.is_some() || offline.len() * 2 >= group.peers.len());
-        let mut behind =
-            member.map(|(id, raft)| self.peers_behind(id, raft, time)).unwrap_or_default();
+        let mut behind = member.map(|(id, raft)| self.peers_behind(id, raft)).unwrap_or_default();
         behind.retain(|peer| !offline.contains(peer));
         let unplaced = replicas.saturating_sub(group.target(replicas).len());
         let names = |peers: &[PeerId]| peers.iter().map(|peer| self.nodes.name(*peer)).collect();
@@ -417,11 +388,11 @@ impl ClusterState {
     }
 
     /// The members of a stream's group that this server knows to be behind, itself included.
-    fn peers_behind(&self, id: GroupId, raft: &Raft, time: Time) -> Vec<PeerId> {
+    fn peers_behind(&self, id: GroupId, raft: &Raft) -> Vec<PeerId> {
         let followers = raft.replicas().into_iter().filter(|follower| {
             follower.lag >= BEHIND.0
-                || (follower.lag > 0 && follower.last_seen + BEHIND.1 < time)
-                || self.catch_up_lag(id, &follower.peer.to_string()).is_some()
+                || (follower.lag > 0 && follower.last_seen + BEHIND.1 < self.time)
+                || self.assets.replicas().catch_up_lag(id, follower.peer).is_some()
         });
         let own = self.is_catching_up(id, raft).then_some(self.own);
         followers.map(|follower| follower.peer).chain(own).collect()

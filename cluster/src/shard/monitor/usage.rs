@@ -4,11 +4,13 @@
 //! memory u64 | storage u64 | API total u64 | API errors u64 | further tiers u32 | name length u64 | name
 //! further tiers: memory u64 | storage u64 | name length u64 | name                        (little-endian)
 //! ```
+//!
+//! Invariant: only the usage of members of the meta group counts.
 
 use crate::meta::group::peer_of;
 use crate::raft::Time;
 use crate::raft::types::PeerId;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::ClusterContext;
 use bytes::{Buf, BufMut};
 use jetstream::shard::accounts::usage::{LocalUsage, TierBytes};
 use jetstream::shard::{Level, Shard};
@@ -51,39 +53,31 @@ impl Usage {
             }
         }
     }
-}
-
-impl ClusterState {
-    pub(crate) fn tick_usage(&mut self, cx: &mut ClusterContext<'_>) {
-        let usage = &mut self.control.usage;
-        let repeats = usage.repeat_at <= cx.time;
+    /// Publishes this server's usage where it has changed, and all of it from time to time.
+    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        let repeats = self.repeat_at <= cx.time;
         if repeats {
-            usage.repeat_at = cx.time + REPEAT;
+            self.repeat_at = cx.time + REPEAT;
         }
         for (account, local) in
-            cx.engine.accounts().local_usage(|account| usage.published.contains_key(account))
+            cx.engine.accounts().local_usage(|account| self.published.contains_key(account))
         {
-            if repeats || usage.published.get(account) != Some(&local) {
-                cx.out.send_system(&format!("{PREFIX}{account}.{}", self.own), &encode(&local));
-                usage.published.insert(account.to_owned(), local);
+            if repeats || self.published.get(account) != Some(&local) {
+                cx.out.send_system(&format!("{PREFIX}{account}.{}", cx.own), &encode(&local));
+                self.published.insert(account.to_owned(), local);
             }
         }
     }
 
     /// `source` is what follows [`PREFIX`] in the subject.
-    pub(crate) fn remote_usage(
-        &mut self,
-        source: &str,
-        payload: &[u8],
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub fn received(&mut self, source: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
         let Some((account, peer)) = source.rsplit_once('.') else { return };
-        let Some(peer) = peer_of(peer).filter(|peer| *peer != self.own) else { return };
+        let Some(peer) = peer_of(peer).filter(|peer| *peer != cx.own) else { return };
         let Some(usage) = decode(payload) else {
             return cx.out.log(Level::Warn, "Received corrupt remote usage update");
         };
-        if cx.engine.accounts().is_enabled(account) && self.meta_members().contains(&peer) {
-            let peers = self.control.usage.remote.entry(account.to_owned()).or_default();
+        if cx.engine.accounts().is_enabled(account) && cx.meta_members().contains(&peer) {
+            let peers = self.remote.entry(account.to_owned()).or_default();
             peers.insert(peer, usage);
             cx.engine.accounts().set_remote_usage(account, peers.values());
         }

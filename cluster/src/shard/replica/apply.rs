@@ -3,21 +3,25 @@
 //! An entry that cannot be applied yet stays first in line ([`Progress::unfinished`]): the store is leased to
 //! another thread, a purge is running, earlier messages are being fetched, the disk is full, or the turn is over.
 //! Such a replica is *stalled*, and is looked at again in every turn.
+//!
+//! Invariant: entries are applied in order, each after the one before it has ended.
 
+use super::Worklists;
 use super::catchup::CatchUp;
 use super::digests::ReplicaDigest;
+use super::streams::StreamReplica;
 use crate::entries::stream::{ClientRequest, Marker, Purge, PurgeRequest, StreamOp};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
-use crate::shard::{ClusterContext, ClusterState, is_over_after};
-use bytes::Bytes;
+use crate::shard::api::request::audit_logged;
+use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{GroupId, Level, Shard, StreamEntry, StreamId};
+use jetstream::shard::{Level, Shard, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
-use jetstream::store::error::StoreError;
+use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{NotApplied, ReplicatedMessage, Stream};
@@ -86,7 +90,7 @@ enum Step {
 }
 
 /// Whether a replica must wait for a task that loads blocks before it stores `message`.
-pub(crate) fn awaits_blocks(
+pub(super) fn awaits_blocks(
     stream: StreamId,
     message: &ReplicatedMessage,
     cx: &mut ClusterContext<'_>,
@@ -98,124 +102,94 @@ pub(crate) fn awaits_blocks(
     })
 }
 
-impl ClusterState {
-    /// Whether the next record of a group can be applied.
-    pub(crate) fn can_apply(&self, id: GroupId, engine: &Shard) -> bool {
-        let Some(replica) = self.stream_replicas.get(&id) else {
-            return self.consumers.get(&id).is_none_or(|replica| replica.decoding.is_none());
-        };
-        replica.failure.is_none()
-            && replica.progress.is_idle()
-            && !replica.progress.is_frozen
-            && engine.can_apply(replica.stream)
+impl StreamReplica {
+    /// Whether the next record can be applied.
+    pub(super) fn can_apply(&self, engine: &Shard) -> bool {
+        self.failure.is_none()
+            && self.progress.is_idle()
+            && !self.progress.is_frozen
+            && engine.can_apply(self.stream)
     }
 
     /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
-    pub(crate) fn restore_stream(
+    pub(super) fn restore(
         &mut self,
-        id: GroupId,
         snapshot: &[u8],
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.end_catch_up(id, cx);
-        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
-        replica.progress.unfinished = None;
-        self.await_snapshot(id, snapshot, cx);
+        self.end_catch_up(work, cx);
+        self.progress.unfinished = None;
+        self.await_snapshot(snapshot, work, cx);
     }
 
-    fn await_snapshot(&mut self, id: GroupId, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
-        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
+    fn await_snapshot(
+        &mut self,
+        snapshot: &[u8],
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
-                replica.progress.snapshot = Some(state);
-                self.replication.stalled.insert(id);
-                self.update_replica_status(id, cx);
+                self.progress.snapshot = Some(state);
+                work.stalled.insert(self.id);
+                self.update_status(work, cx);
             }
-            Err(error) => self.fail_replica(id, format!("bad stream snapshot: {error}"), cx),
+            Err(error) => self.fail(format!("bad stream snapshot: {error}"), work, cx),
         }
     }
 
     /// Stops applying entries to a replica: the next ones may build on what is missing.
-    pub(crate) fn fail_replica(&mut self, id: GroupId, error: String, cx: &mut ClusterContext<'_>) {
-        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
-        if replica.failure.is_none() {
-            let text =
-                format!("JetStream stream {} critical write error: {error}", replica.label());
+    pub(super) fn fail(
+        &mut self,
+        error: String,
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if self.failure.is_none() {
+            let text = format!("JetStream stream {} critical write error: {error}", self.label());
             cx.out.log(Level::Error, &text);
-            replica.failure = Some(error);
+            self.failure = Some(error);
         }
-        replica.progress.retries = false;
-        self.give_up_leadership(id, cx);
-        self.update_replica_status(id, cx);
+        self.progress.retries = false;
+        cx.groups.step_down(self.id, None, cx.time, cx.out);
+        self.update_status(work, cx);
     }
 
     /// Fails a replica after a store error. If the disk is only full, the replica resumes when space is free.
-    pub(crate) fn store_failed(
+    pub(super) fn store_failed(
         &mut self,
-        id: GroupId,
         error: &StoreError,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.fail_replica(id, error.to_string(), cx);
-        if let Some(replica) = self.stream_replicas.get_mut(&id) {
-            replica.progress.retries = error.is_passing();
-        }
+        self.fail(error.to_string(), work, cx);
+        self.progress.retries = error.is_passing();
     }
 
-    /// Whether [`ClusterState::resume_stalled`] has something to do.
-    pub(crate) fn can_resume(&self, engine: &Shard) -> bool {
-        self.replication.stalled.iter().any(|id| self.can_resume_one(*id, engine))
+    /// Whether [`StreamReplica::resume`] would get further.
+    pub(super) fn can_resume(&self, engine: &Shard) -> bool {
+        self.failure.is_none()
+            && self.progress.purge.is_none()
+            && !self.progress.is_frozen
+            && self.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
+            && engine.can_apply(self.stream)
     }
 
-    pub(crate) fn can_resume_one(&self, id: GroupId, engine: &Shard) -> bool {
-        self.stream_replicas.get(&id).is_none_or(|replica| {
-            replica.failure.is_none()
-                && replica.progress.purge.is_none()
-                && !replica.progress.is_frozen
-                && replica.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
-                && engine.can_apply(replica.stream)
-        })
-    }
-
-    /// Resumes the stalled replicas that are ready.
-    pub(crate) fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
-        self.end_purges(cx);
-        self.host_before_resuming(cx);
-        let stalled = self.replication.stalled.iter().copied();
-        let ready: Vec<GroupId> =
-            stalled.filter(|id| self.can_resume_one(*id, cx.engine)).collect();
-        ready.into_iter().for_each(|id| self.resume_one(id, cx));
-    }
-
-    /// Resumes the records that the end of a turn has cut, as long as this turn lasts.
-    pub(crate) fn resume_cut(&mut self, cx: &mut ClusterContext<'_>) {
-        while !self.replication.cut.is_empty()
-            && !cx.out.is_turn_over()
-            && let Some(id) = self.replication.cut.pop_first()
-        {
-            if self.replication.stalled.contains(&id) && self.can_resume_one(id, cx.engine) {
-                self.resume_one(id, cx);
-            }
-        }
-    }
-
-    fn resume_one(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
-        self.replication.stalled.remove(&id);
-        self.replication.cut.remove(&id);
-        self.resume_replica(id, cx);
-        let Some(replica) = self.stream_replicas.get(&id) else { return };
-        if replica.progress.is_idle() {
-            self.groups.applied(id, cx.time, cx.out);
-            self.compact_if_long(id, cx);
-            self.update_replica_status(id, cx);
+    /// Goes on with what has stalled the replica.
+    pub(super) fn resume(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+        self.resume_step(work, cx);
+        if self.progress.is_idle() {
+            cx.groups.applied(self.id, cx.time, cx.out);
+            self.compact_if_long(cx);
+            self.update_status(work, cx);
         } else {
-            self.replication.stalled.insert(id);
+            work.stalled.insert(self.id);
         }
     }
 
-    fn resume_replica(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
-        let Some(local) = self.stream_replicas.get_mut(&id) else { return };
-        let (stream, progress) = (local.stream, &mut local.progress);
+    fn resume_step(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+        let (stream, progress) = (self.stream, &mut self.progress);
         if let Some(state) = progress.snapshot.take() {
             let Some(followed) = cx
                 .with_stream(stream, |it, cx| it.follow_snapshot(&state, cx))
@@ -228,78 +202,74 @@ impl ClusterState {
             let lacks_messages = replica.last_sequence() < state.last;
             cx.with_stream(stream, StreamEntry::end_applying);
             match followed {
-                Ok(()) if lacks_messages => self.start_catch_up(id, state.last, cx),
+                Ok(()) if lacks_messages => self.start_catch_up(state.last, work, cx),
                 Ok(()) => {}
                 Err(error) => {
                     progress.snapshot = Some(state);
-                    self.store_failed(id, &error, cx);
+                    self.store_failed(&error, work, cx);
                 }
             }
         } else if progress.catch_up.is_some() {
-            self.store_caught_up(id, cx);
+            self.store_caught_up(work, cx);
         } else if let Some((record, from)) = progress.unfinished.take() {
-            self.apply_to_stream(id, &record, from, cx);
+            self.apply(&record, from, work, cx);
         }
     }
 
     /// Applies a record's entries to a replica, starting at `from`. Returns whether all were applied.
-    pub(crate) fn apply_to_stream(
+    pub(super) fn apply(
         &mut self,
-        id: GroupId,
         record: &Arc<Record>,
         from: usize,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let Some(replica) = self.stream_replicas.get_mut(&id) else { return true };
-        let stream = replica.stream;
+        let stream = self.stream;
         let entries = record.entry.entries.get(from..).unwrap_or_default();
-        let role = match self.groups.raft(id).map(|raft| raft.state()) {
-            _ if replica.leads.is_some() => Role::Leader,
+        let role = match cx.groups.raft(self.id).map(|raft| raft.state()) {
+            _ if self.leads.is_some() => Role::Leader,
             Some(State::Leader)
-                if record.entry.position().index > replica.progress.replayed_through =>
+                if record.entry.position().index > self.progress.replayed_through =>
             {
                 Role::Successor
             }
-            _ if record.entry.position().index <= replica.progress.led_through => Role::Successor,
+            _ if record.entry.position().index <= self.progress.led_through => Role::Successor,
             _ => Role::Follower,
         };
         let next = (from..).zip(entries).find_map(|(at, entry)| {
             if is_over_after(at - from, cx.out) {
-                self.replication.cut.insert(id);
+                work.cut.insert(self.id);
                 return Some(at);
             }
-            match self.apply_entry(id, stream, entry, role, cx) {
+            match self.apply_entry(entry, role, work, cx) {
                 Step::Done => None,
                 Step::Began => Some(at + 1),
                 Step::Stalled => Some(at),
             }
         });
         cx.with_stream(stream, StreamEntry::end_applying);
-        if let Some(replica) = self.stream_replicas.get_mut(&id) {
-            let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
-            replica.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
-            if let Some(next) = next {
-                replica.progress.unfinished = Some((record.clone(), next));
-                self.replication.stalled.insert(id);
-            }
+        let applied = entries.iter().take(next.map_or(usize::MAX, |next| next - from));
+        self.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
+        if let Some(next) = next {
+            self.progress.unfinished = Some((record.clone(), next));
+            work.stalled.insert(self.id);
         }
         next.is_none()
     }
 
     fn apply_entry(
         &mut self,
-        id: GroupId,
-        stream: StreamId,
         entry: &Entry,
         role: Role,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> Step {
         let now = cx.now;
-        let Some(replica) = cx.engine.replica(stream) else { return Step::Done };
+        let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
         match entry.kind {
             EntryKind::Normal => {}
             EntryKind::Snapshot => {
-                self.await_snapshot(id, &entry.data, cx);
+                self.await_snapshot(&entry.data, work, cx);
                 return Step::Began;
             }
             _ => {
@@ -307,129 +277,126 @@ impl ClusterState {
                 return Step::Done;
             }
         }
-        let responses = |message: &ReplicatedMessage| match role {
+        let replies = |message: &ReplicatedMessage| match role {
             Role::Leader => true,
             Role::Successor => now.saturating_since(message.timestamp) < REPLY_WITHIN,
             Role::Follower => false,
         };
         let op = StreamOp::decode(&entry.data);
         if let Ok(StreamOp::Message(message) | StreamOp::Batched(_, message)) = &op
-            && awaits_blocks(stream, message, cx)
+            && awaits_blocks(self.stream, message, cx)
         {
             return Step::Stalled;
         }
-        let Some(replica) = cx.engine.replica(stream) else { return Step::Done };
+        let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
         let applied = match op {
             Ok(StreamOp::Message(message)) => {
-                replica.apply_committed(&message, responses(&message), now)
+                replica.apply_committed(&message, replies(&message), now)
             }
             Ok(StreamOp::Batched(place, message)) => {
-                replica.apply_batched(&place, &message, responses(&message), now)
+                replica.apply_batched(&place, &message, replies(&message), now)
             }
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
                 let removed = cx
-                    .with_stream(stream, |it, cx| it.remove_committed(sequence, erase, cx))
+                    .with_stream(self.stream, |it, cx| it.remove_committed(sequence, erase, cx))
                     .unwrap_or_else(|| Ok(Some(Err(ErrorKind::StreamNotFound.into()))));
                 // A task has the store, and the entry finds its result when it is applied again.
                 let Some(removed) = removed.transpose() else { return Step::Stalled };
                 removed.map(|removed| {
                     let response = removed.map(|()| Success { success: true });
                     if role == Role::Leader {
-                        self.reply_to_client(
-                            &delete.requested,
-                            StreamCall::MessageDelete,
-                            response,
-                            cx,
-                        );
+                        reply_to_client(&delete.requested, StreamCall::MessageDelete, response, cx);
                     }
                 })
             }
             // The purge may lend the store to another thread, so earlier entries must be finished first.
-            Ok(StreamOp::Purge(purge)) => return self.begin_purge(id, stream, purge, cx),
-            Ok(StreamOp::Marker(marker)) => return self.apply_marker(id, stream, marker, cx),
+            Ok(StreamOp::Purge(purge)) => return self.begin_purge(purge, work, cx),
+            Ok(StreamOp::Marker(marker)) => return self.apply_marker(marker, work, cx),
             Err(error) => {
-                self.fail_replica(id, error.to_string(), cx);
+                self.fail(error.to_string(), work, cx);
                 return Step::Stalled;
             }
         };
         match applied {
             // The next message must find the stream as the roll-up leaves it, wherever this replica's turn ends.
-            Ok(()) if cx.engine.stream(stream).is_some_and(Stream::has_rollup) => Step::Began,
+            Ok(()) if cx.engine.stream(self.stream).is_some_and(Stream::has_rollup) => Step::Began,
             Ok(()) => Step::Done,
-            Err(why) => self.not_applied(id, why, cx),
+            Err(why) => self.not_applied(why, work, cx),
         }
     }
 
-    fn not_applied(&mut self, id: GroupId, why: NotApplied, cx: &mut ClusterContext<'_>) -> Step {
+    fn not_applied(
+        &mut self,
+        why: NotApplied,
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) -> Step {
         match why {
-            NotApplied::Missing(last) => self.start_catch_up(id, last, cx),
-            NotApplied::Failed(error) => self.store_failed(id, &error, cx),
-            NotApplied::Limits(limits) => self.enforce_limits(id, limits, cx),
+            NotApplied::Missing(last) => self.start_catch_up(last, work, cx),
+            NotApplied::Failed(error) => self.store_failed(&error, work, cx),
+            NotApplied::Limits(limits) => self.enforce_limits(limits, work, cx),
             NotApplied::Busy => {}
         }
         Step::Stalled
     }
 
     /// Starts to give a replica's store other limits.
-    pub(crate) fn enforce_limits(
+    pub(super) fn enforce_limits(
         &mut self,
-        id: GroupId,
         limits: Limits,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        let Some(replica) = self.stream_replicas.get(&id) else { return };
         if let Err(error) =
-            cx.with_stream(replica.stream, |it, cx| it.enforce_limits(limits, cx)).unwrap_or(Ok(()))
+            cx.with_stream(self.stream, |it, cx| it.enforce_limits(limits, cx)).unwrap_or(Ok(()))
         {
-            self.store_failed(id, &error, cx);
+            self.store_failed(&error, work, cx);
         }
     }
 
     fn apply_marker(
         &mut self,
-        id: GroupId,
-        stream: StreamId,
         marker: Marker,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> Step {
-        cx.with_stream(stream, StreamEntry::end_applying);
-        if !cx.engine.can_apply(stream) {
+        cx.with_stream(self.stream, StreamEntry::end_applying);
+        if !cx.engine.can_apply(self.stream) {
             return Step::Stalled;
         }
-        let Some(replica) = cx.engine.replica(stream) else { return Step::Done };
+        let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
         replica.abandon_batch();
         match marker {
             Marker::Limits { limits, first } => {
                 // Like a purge, lower limits must see the store as it was at this entry.
                 if let Err(why) = replica.begin_purge(cx.now) {
-                    return self.not_applied(id, why, cx);
+                    return self.not_applied(why, work, cx);
                 }
                 if replica.limits_in_force() != limits {
-                    return self.not_applied(id, NotApplied::Limits(limits), cx);
+                    return self.not_applied(NotApplied::Limits(limits), work, cx);
                 }
                 replica.limits_applied();
                 let last = first.saturating_sub(1).min(replica.last_sequence().get());
                 if last < replica.state().first_seq.get().max(1) {
                     return Step::Done;
                 }
-                self.begin_purge(id, stream, Purge { last, ..Purge::default() }, cx)
+                self.begin_purge(Purge { last, ..Purge::default() }, work, cx)
             }
             Marker::Digest { id: part, from, since } => {
-                let Some(local) = self.stream_replicas.get_mut(&id) else { return Step::Done };
                 // Replay, catch-up and repair leave out messages that later entries remove.
-                let settled_at = local.progress.whole_since + 2 * self.settings.raft.heartbeat;
+                let settled_at = self.progress.whole_since + 2 * cx.settings.raft.heartbeat;
                 let is_settled = replica.replica_status().is_current && settled_at <= cx.time;
-                if !(is_settled || local.leads.is_some()) || !replica.matches_log() {
+                if !(is_settled || self.leads.is_some()) || !replica.matches_log() {
                     return Step::Done;
                 }
-                let work = local.progress.digest.begin(part, from, since, cx.now);
-                cx.with_stream(stream, |it, cx| it.read_in_task(work, cx));
+                let read = self.progress.digest.begin(part, from, since, cx.now);
+                cx.with_stream(self.stream, |it, cx| it.read_in_task(read, cx));
                 Step::Began
             }
             Marker::Compare { id: part, hash } => {
-                self.compare_digest(id, part, hash, cx);
+                self.compare_digest(part, hash, work, cx);
                 Step::Done
             }
         }
@@ -437,13 +404,12 @@ impl ClusterState {
 
     fn begin_purge(
         &mut self,
-        id: GroupId,
-        stream: StreamId,
         purge: Purge,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> Step {
-        cx.with_stream(stream, StreamEntry::end_applying);
-        if !cx.engine.can_apply(stream) {
+        cx.with_stream(self.stream, StreamEntry::end_applying);
+        if !cx.engine.can_apply(self.stream) {
             return Step::Stalled;
         }
         let PurgeRequest { sequence, filter, keep } = purge.request.unwrap_or_default();
@@ -454,62 +420,34 @@ impl ClusterState {
             if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
         let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
         if let Err(why) =
-            cx.with_stream(stream, |it, cx| it.purge_committed(request, cx)).unwrap_or(Ok(()))
+            cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)).unwrap_or(Ok(()))
         {
-            return self.not_applied(id, why, cx);
+            return self.not_applied(why, work, cx);
         }
-        if let Some(replica) = self.stream_replicas.get_mut(&id) {
-            replica.progress.purge = Some(purge.requested);
-        }
+        self.progress.purge = Some(purge.requested);
         Step::Began
     }
 
-    /// Answers the purges that have ended. One that failed is applied again.
-    fn end_purges(&mut self, cx: &mut ClusterContext<'_>) {
-        while let Some((stream, purged)) = cx.engine.outbox().take_purged() {
-            let Some(id) = self.groups_of.get(&stream.into()).copied() else { continue };
-            let Some(replica) = self.stream_replicas.get_mut(&id) else { continue };
-            let requested = replica.progress.purge.take().filter(|_| replica.leads.is_some());
-            match purged {
-                Ok(purged) => {
-                    let response = Ok(Purged { success: true, purged });
-                    self.reply_to_client(
-                        &requested.unwrap_or_default(),
-                        StreamCall::Purge,
-                        response,
-                        cx,
-                    );
-                }
-                Err(error) => {
-                    if let Some((_, next)) = &mut replica.progress.unfinished {
-                        *next = next.saturating_sub(1);
-                    }
-                    self.store_failed(id, &error, cx);
-                }
-            }
-        }
-    }
-
-    /// Answers the client that asked for a purge or a deletion, if there is one.
-    fn reply_to_client<T: Serialize + Default>(
-        &self,
-        requested: &ClientRequest,
-        call: StreamCall,
-        outcome: Result<T, ApiError>,
+    /// Answers a purge that has ended. One that failed is applied again.
+    pub(super) fn end_purge(
+        &mut self,
+        purged: StoreResult<u64>,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        if requested.reply.is_empty() {
-            return;
+        let requested = self.progress.purge.take().filter(|_| self.leads.is_some());
+        match purged {
+            Ok(purged) => {
+                let response = Ok(Purged { success: true, purged });
+                reply_to_client(&requested.unwrap_or_default(), StreamCall::Purge, response, cx);
+            }
+            Err(error) => {
+                if let Some((_, next)) = &mut self.progress.unfinished {
+                    *next = next.saturating_sub(1);
+                }
+                self.store_failed(&error, work, cx);
+            }
         }
-        let (body, error) = match outcome {
-            Ok(body) => (body, None),
-            Err(error) => (T::default(), Some(error)),
-        };
-        let kind = Call::Stream { stream: "", call }.response_type();
-        let is_error = error.is_some();
-        let json = Response { kind, error, body }.to_json();
-        Self::audit_logged(&requested.client, &requested.subject, &json, is_error, cx);
-        self.send_response(&Bytes::copy_from_slice(requested.reply.as_bytes()), &json, cx);
     }
 }
 
@@ -521,4 +459,25 @@ enum Role {
     /// A newly elected leader that commits the former leader's last entries, or that former leader.
     Successor,
     Follower,
+}
+
+/// Answers the client that asked for a purge or a deletion, if there is one.
+fn reply_to_client<T: Serialize + Default>(
+    requested: &ClientRequest,
+    call: StreamCall,
+    outcome: Result<T, ApiError>,
+    cx: &mut ClusterContext<'_>,
+) {
+    if requested.reply.is_empty() {
+        return;
+    }
+    let (body, error) = match outcome {
+        Ok(body) => (body, None),
+        Err(error) => (T::default(), Some(error)),
+    };
+    let kind = Call::Stream { stream: "", call }.response_type();
+    let is_error = error.is_some();
+    let json = Response { kind, error, body }.to_json();
+    audit_logged(&requested.client, &requested.subject, &json, is_error, cx);
+    cx.send_response(requested.reply.as_bytes(), &json);
 }

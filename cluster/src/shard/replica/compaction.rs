@@ -2,13 +2,12 @@
 //!
 //! The log is what makes a replica durable. A stream's snapshot has only counts and deleted sequences, so the
 //! stream's store is synced before the snapshot replaces the log. A consumer's snapshot has its whole state.
+//!
+//! Invariant: no snapshot of a stream is installed before a sync that began after it has succeeded.
 
 use crate::raft::Time;
 use crate::raft::types::Index;
-use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
-use jetstream::config::StorageType;
-use jetstream::shard::{GroupId, Level};
 
 /// When snapshots replace logs.
 #[derive(Clone, Copy, Debug)]
@@ -34,108 +33,58 @@ impl Default for Compaction {
     }
 }
 
-/// A snapshot of a stream that waits for the sync of its store.
-pub(crate) struct PendingSnapshot {
-    index: Index,
-    state: Bytes,
+impl Compaction {
+    /// Whether a stream's log of so many entries and bytes is due for a snapshot.
+    pub(super) fn is_stream_log_long(
+        self,
+        entries: Option<u64>,
+        bytes: usize,
+        in_memory: bool,
+    ) -> bool {
+        bytes >= self.stream_bytes / if in_memory { 4 } else { 1 }
+            || entries.is_some_and(|entries| entries >= self.stream_entries)
+    }
 }
 
-impl ClusterState {
-    /// Takes a snapshot of a stream or consumer if its log is long.
-    pub(crate) fn compact_if_long(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
-        let limits = self.settings.compaction;
-        let is_long = if let Some(replica) = self.stream_replicas.get(&id) {
-            let stream = cx.engine.stream(replica.stream);
-            let in_memory =
-                stream.is_some_and(|stream| stream.config().storage == StorageType::Memory);
-            replica.progress.bytes >= limits.stream_bytes / if in_memory { 4 } else { 1 }
-                || self
-                    .groups
-                    .compactable(id)
-                    .is_some_and(|(_, entries)| entries >= limits.stream_entries)
-        } else {
-            self.consumers
-                .get(&id)
-                .is_some_and(|replica| replica.operations >= limits.consumer_operations)
-        };
-        if is_long {
-            self.compact(id, cx);
-        }
+/// The snapshot of a stream that waits for the sync of its store, with its last entry.
+#[derive(Default)]
+pub(super) struct PendingSnapshot(Option<(Index, Bytes)>);
+
+impl PendingSnapshot {
+    pub fn is_waiting(&self) -> bool {
+        self.0.is_some()
     }
 
-    /// Takes a snapshot of every stream and consumer, so that the next start has nothing to replay.
-    pub(crate) fn compact_all(&mut self, cx: &mut ClusterContext<'_>) {
-        self.replica_groups().into_iter().for_each(|id| self.compact(id, cx));
+    pub fn begin(&mut self, index: Index, state: Bytes) {
+        self.0 = Some((index, state));
     }
 
-    /// Takes a snapshot of a stream or consumer, if its log has entries and all of them are applied.
-    pub(crate) fn compact(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
-        let Some((index, _)) = self.groups.compactable(id) else { return };
-        if let Some(replica) = self.consumers.get_mut(&id) {
-            if replica.failure.is_some() || replica.encoding.is_some() || replica.decoding.is_some()
-            {
-                return;
-            }
-            if cx
-                .with_stream(replica.consumer, |it, cx| {
-                    it.spawn_state_encoding(replica.consumer, id, cx)
-                })
-                .unwrap_or(false)
-            {
-                (replica.operations, replica.encoding) = (0, Some(index));
-            } else if let Some(state) =
-                cx.engine.consumer_mut(replica.consumer).and_then(|it| it.encode_state(cx.now))
-            {
-                replica.operations = 0;
-                self.install_snapshot(id, index, state, cx);
-            }
-            return;
-        }
-        if self.replication.snapshots.contains_key(&id) || !self.can_apply(id, cx.engine) {
-            return;
-        }
-        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
-        if !cx.engine.stream(replica.stream).is_some_and(|stream| stream.matches_log()) {
-            return;
-        }
-        replica.progress.bytes = 0;
-        match cx.try_with_stream(replica.stream, |it, cx| it.mark_stream(id, cx)) {
-            Ok(state) => {
-                self.replication
-                    .snapshots
-                    .insert(id, PendingSnapshot { index, state: state.into() });
-            }
-            Err(error) => {
-                let text =
-                    format!("Failed to take a snapshot of stream {}: {error}", replica.label());
-                cx.out.log(Level::Warn, &text);
-            }
-        }
+    /// Returns the snapshot to install, if the sync has succeeded.
+    pub fn end(&mut self, is_synced: bool) -> Option<(Index, Bytes)> {
+        self.0.take().filter(|_| is_synced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_in_memory_is_long_at_a_quarter_of_the_bytes() {
+        let limits = Compaction { stream_entries: 10, stream_bytes: 400, ..Compaction::default() };
+        assert!(!limits.is_stream_log_long(Some(9), 399, false));
+        assert!(
+            limits.is_stream_log_long(Some(10), 0, false)
+                && limits.is_stream_log_long(None, 100, true)
+        );
     }
 
-    /// Installs the snapshot of a stream, if the sync of its store has succeeded.
-    pub(crate) fn end_snapshot(
-        &mut self,
-        id: GroupId,
-        is_synced: bool,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let pending = self.replication.snapshots.remove(&id);
-        if let Some(PendingSnapshot { index, state }) = pending.filter(|_| is_synced) {
-            self.install_snapshot(id, index, state, cx);
-        }
-    }
-
-    pub(crate) fn install_snapshot(
-        &mut self,
-        id: GroupId,
-        index: Index,
-        state: Bytes,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        self.groups.call(id, cx.time, cx.out, |raft, effects| {
-            // A newer snapshot from the leader may have arrived meanwhile.
-            let _refused = raft.snapshot(index, state, effects);
-        });
+    #[test]
+    fn a_snapshot_is_dropped_when_its_sync_fails() {
+        let mut pending = PendingSnapshot::default();
+        pending.begin(Index(1), Bytes::new());
+        assert_eq!((pending.end(false), pending.is_waiting()), (None, false));
+        pending.begin(Index(2), Bytes::new());
+        assert_eq!(pending.end(true), Some((Index(2), Bytes::new())));
     }
 }

@@ -1,291 +1,262 @@
 //! Replicated consumers.
 //!
 //! Each has its own RAFT group. The group's leader delivers from its local replica of the stream.
+//!
+//! Invariant: a replica delivers only while it leads, and begins only when its stream's replica can
+//! be read.
 
-use super::pull_requests::MAX_KEPT;
+use super::Worklists;
+use super::checks::ready_successor;
+use super::propose::propose_all;
+use super::pull_requests::{self, MAX_KEPT};
+use super::streams::StreamReplica;
 use crate::entries::consumer;
 use crate::meta::assignment::ConsumerAssignment;
-use crate::meta::op::Op;
-use crate::raft::Time;
 use crate::raft::types::{Entry, EntryKind, Index, PeerId, Record, Term};
+use crate::raft::{State, Time};
+use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
-use crate::shard::{ClusterContext, ClusterState};
 use bytes::Bytes;
 use jetstream::consumer::ConsumerOp;
 use jetstream::shard::{
-    ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, ShardEvent, StreamEntry,
+    ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, StreamEntry,
 };
 use jetstream::stream::Stream;
 use std::sync::Arc;
 
-/// When to ask again for a consumer to be deleted.
-const RETRY_INTERVAL: Time = Time::from_secs(30);
+/// How long a consumer's leader keeps leading while its replica of the stream is not current.
+const BEHIND_FOR: Time = Time::from_secs(10);
 /// How long a leader waits for pending messages that a current stream replica lacks. They never
 /// come if all replicas have lost them.
 const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
-/// This server's replica of a consumer, keyed by group id.
+/// This server's replica of a consumer.
 pub(crate) struct ConsumerReplica {
+    id: GroupId,
     /// The consumer's id in the engine.
-    pub consumer: ConsumerId,
-    pub account: String,
+    consumer: ConsumerId,
+    account: String,
     label: String,
     /// The name of its group.
-    pub group: String,
-    pub leads: Option<Term>,
-    pub leader: Option<PeerId>,
+    group: String,
+    leads: Option<Term>,
+
     /// The error that stopped this replica from applying entries.
-    pub failure: Option<String>,
+    failure: Option<String>,
     /// When this server was last elected.
-    pub elected_at: Time,
+    elected_at: Time,
     /// This server leads, and has started delivering because its stream replica was ready.
-    pub delivers: bool,
+    delivers: bool,
     /// The reply subjects of the pull requests that the leader holds.
-    pub requests: Vec<Bytes>,
+    requests: Vec<Bytes>,
     /// Operations applied since the last snapshot.
-    pub operations: usize,
+    operations: usize,
     /// The last entry in the snapshot that a task encodes.
-    pub encoding: Option<Index>,
+    encoding: Option<Index>,
     /// The mark of the task that decodes a snapshot. Later entries wait for it.
-    pub decoding: Option<JobId>,
+    decoding: Option<JobId>,
 }
 
-impl ClusterState {
-    /// Joins a consumer's group, or updates the group's assigned peers.
-    pub(crate) fn follow_consumer_group(
-        &mut self,
-        id: ConsumerId,
+impl ConsumerReplica {
+    pub(super) fn new(
+        id: GroupId,
+        consumer: ConsumerId,
         assignment: &ConsumerAssignment,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let (group, time) = (&assignment.group, cx.time);
-        if let Some(known) = self.groups_of.get(&id.into()).copied() {
-            let peers = group.peers.clone();
-            self.groups.call(known, time, cx.out, |raft, effects| {
-                raft.assign(peers, time, effects);
-            });
-            return;
-        }
+        now: Time,
+    ) -> ConsumerReplica {
         let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
-        let labels =
-            [("type", "consumer"), ("account", account), ("stream", stream), ("consumer", name)];
-        let number = self.open_group(group, &labels, cx);
-        self.groups_of.insert(id.into(), number);
-        let replica = ConsumerReplica {
-            consumer: id,
+        ConsumerReplica {
+            id,
+            consumer,
             account: account.to_owned(),
             label: format!("'{account} > {stream} > {name}'"),
-            group: group.name.clone(),
+            group: assignment.group.name.clone(),
             leads: None,
-            leader: None,
             failure: None,
-            elected_at: time,
+            elected_at: now,
             delivers: false,
             requests: Vec::new(),
             operations: 0,
             encoding: None,
             decoding: None,
-        };
-        self.replication.consumer_groups.insert(group.name.clone(), number);
-        self.consumers.insert(number, replica);
-        self.choose_traffic_account(number, cx);
-    }
-
-    /// Leaves a consumer's group and removes its log.
-    pub(crate) fn leave_consumer_group(&mut self, id: ConsumerId, cx: &mut ClusterContext<'_>) {
-        let Some(number) = self.groups_of.remove(&id.into()) else { return };
-        if let Some(replica) = self.consumers.remove(&number) {
-            self.replication.consumer_groups.remove(&replica.group);
-            self.close_group(number, &replica.group, cx);
         }
     }
 
-    pub(crate) fn on_consumer_event(
+    /// The consumer's id in the engine.
+    pub fn consumer(&self) -> ConsumerId {
+        self.consumer
+    }
+
+    pub fn account(&self) -> &str {
+        &self.account
+    }
+
+    /// The name of its group.
+    pub fn group(&self) -> &str {
+        &self.group
+    }
+
+    /// Whether this server leads, and has applied its whole log.
+    pub fn leads(&self) -> bool {
+        self.leads.is_some()
+    }
+
+    /// Whether it leads, and has started delivering.
+    pub fn delivers(&self) -> bool {
+        self.delivers
+    }
+
+    /// The error that stopped it from applying entries.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Whether the next record can be applied.
+    pub(super) fn can_apply(&self) -> bool {
+        self.decoding.is_none()
+    }
+
+    pub(super) fn on_event(
         &mut self,
-        number: GroupId,
-        events: GroupEvent,
+        event: GroupEvent,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        let Some(replica) = self.consumers.get_mut(&number) else { return };
-        let (id, time) = (replica.consumer, cx.time);
-        match events {
+        let (id, time) = (self.consumer, cx.time);
+        match event {
             GroupEvent::Opened(snapshot) => {
                 if let Some(snapshot) = snapshot {
-                    self.restore_consumer(number, &snapshot.data, cx);
+                    self.restore(&snapshot.data, work, cx);
                 }
             }
             GroupEvent::Restore(snapshot) => {
-                if self.restore_consumer(number, &snapshot.data, cx) {
-                    self.groups.applied(number, time, cx.out);
+                if self.restore(&snapshot.data, work, cx) {
+                    cx.groups.applied(self.id, time, cx.out);
                 }
             }
             GroupEvent::Leads(term) => {
-                (replica.leads, replica.leader) = (Some(term), Some(self.own));
-                let text = format!("JetStream cluster new consumer leader for {}", replica.label);
+                self.leads = Some(term);
+                let text = format!("JetStream cluster new consumer leader for {}", self.label);
                 cx.out.log(Level::Info, &text);
-                replica.elected_at = time;
-                self.start_delivering(number, cx);
+                self.elected_at = time;
+                self.start_delivering(work, cx);
             }
             GroupEvent::Follows => {
-                (replica.leads, replica.delivers) = (None, false);
+                (self.leads, self.delivers) = (None, false);
                 if let Err(error) =
                     cx.with_stream(id, |it, cx| it.lead_consumer(id, false, cx)).unwrap_or(Ok(()))
                 {
-                    self.fail_consumer(number, error.to_string(), cx);
+                    self.fail(error.to_string(), cx);
                 }
             }
-            GroupEvent::Leader(leader) => replica.leader = leader,
+            GroupEvent::Leader(_) => {}
             // The assignment decides whether the replica is removed.
             GroupEvent::Removed => {}
-            GroupEvent::Failed(error) => self.fail_consumer(number, error, cx),
+            GroupEvent::Failed(error) => self.fail(error, cx),
         }
     }
 
     /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats a missing message as
     /// deleted.
-    pub(crate) fn start_delivering(&mut self, number: GroupId, cx: &mut ClusterContext<'_>) {
-        let Some(replica) = self.consumers.get_mut(&number) else { return };
-        let id = replica.consumer;
+    pub(super) fn start_delivering(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+        let id = self.consumer;
         let Some(stream) = cx.engine.entry(id).map(StreamEntry::id) else { return };
         let replica_status =
             cx.engine.stream(stream).map(Stream::replica_status).unwrap_or_default();
-        let has_waited =
-            replica_status.is_current && replica.elected_at + MAX_PENDING_WAIT <= cx.time;
+        let has_waited = replica_status.is_current && self.elected_at + MAX_PENDING_WAIT <= cx.time;
         // Where a new consumer starts depends on the stream's last message.
-        let is_ready = replica.decoding.is_none()
+        let is_ready = self.decoding.is_none()
             && replica_status.is_consistent
             && (has_waited
                 || !cx.engine.entry(id).is_some_and(|entry| entry.lacks_pending_subjects(id)))
             && (replica_status.is_current
                 || cx.engine.consumer(id).is_some_and(ConsumerEntry::has_start));
-        if replica.leads.is_none() || replica.delivers || replica.failure.is_some() || !is_ready {
+        if self.leads.is_none() || self.delivers || self.failure.is_some() || !is_ready {
             return;
         }
-        replica.delivers = true;
-        let requests = std::mem::take(&mut replica.requests);
+        self.delivers = true;
+        let requests = std::mem::take(&mut self.requests);
         if let Err(error) =
             cx.with_stream(id, |it, cx| it.lead_consumer(id, true, cx)).unwrap_or(Ok(()))
         {
-            return self.fail_consumer(number, error.to_string(), cx);
+            return self.fail(error.to_string(), cx);
         }
         cx.with_stream(id, |it, cx| it.end_requests(&requests, cx));
         // Tell the followers to forget the ended requests.
         if !requests.is_empty() {
-            self.record_new_requests(number, cx);
+            work.pulls.record(self.id, cx.time);
         }
     }
 
     /// Returns whether the snapshot is restored; a large one is when a task has decoded it.
-    fn restore_consumer(
+    fn restore(
         &mut self,
-        number: GroupId,
         state: &Bytes,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let Some(replica) = self.consumers.get_mut(&number) else { return true };
         let mark = cx.engine.next_id(JobId::new);
         if cx
-            .with_stream(replica.consumer, |it, cx| it.spawn_state_decoding(mark, state, cx))
+            .with_stream(self.consumer, |it, cx| it.spawn_state_decoding(mark, state, cx))
             .unwrap_or(false)
         {
-            replica.decoding = Some(mark);
-            self.replication.decoding.insert(mark, number);
+            self.decoding = Some(mark);
+            work.decoding.insert(mark, self.id);
             return false;
         }
-        self.adopt_state(number, DecodedState::of(state), cx);
+        self.adopt_state(DecodedState::of(state), cx);
         true
     }
 
-    /// Handles the results of the engine's tasks.
-    pub(crate) fn end_tasks(&mut self, cx: &mut ClusterContext<'_>) {
-        while let Some(events) = cx.engine.outbox().poll_event() {
-            match events {
-                ShardEvent::Encoded(number, state) if number == self.meta.id => {
-                    self.meta_encoded(state, cx);
-                }
-                ShardEvent::Encoded(number, state) => {
-                    let replica = self.consumers.get_mut(&number);
-                    if let Some(index) = replica.and_then(|replica| replica.encoding.take()) {
-                        self.install_snapshot(number, index, state.into(), cx);
-                    }
-                }
-                ShardEvent::Decoded(mark, state) => {
-                    // A newer snapshot may have come meanwhile.
-                    if let Some(number) = self.replication.decoding.remove(&mark)
-                        && self.consumers.get(&number).is_some_and(|it| it.decoding == Some(mark))
-                    {
-                        self.adopt_state(number, state, cx);
-                        self.groups.applied(number, cx.time, cx.out);
-                        self.forget_sent_replies(number, cx.engine);
-                    }
-                }
-                ShardEvent::Inactive(id) => self.delete_unused(id, cx),
-                ShardEvent::Reached(id, is_synced) => self.end_snapshot(id, is_synced, cx),
-                ShardEvent::Scrubbed(scrubbed) => self.replication.scrub.outcome = Some(scrubbed),
-                ShardEvent::NotLed(id, error) => {
-                    if let Some(number) = self.groups_of.get(&id.into()).copied() {
-                        self.fail_consumer(number, error.to_string(), cx);
-                    }
-                }
-                ShardEvent::Saved(number, is_saved) => {
-                    self.end_preparing(number, is_saved, cx.time)
-                }
-                ShardEvent::Ready(key) => self.retry_stream(&key.account, &key.name, cx),
-            }
-        }
-    }
-
-    fn adopt_state(&mut self, number: GroupId, state: DecodedState, cx: &mut ClusterContext<'_>) {
-        let Some(replica) = self.consumers.get_mut(&number) else { return };
-        replica.decoding = None;
-        if let Err(error) = cx.try_with_stream(replica.consumer, |it, cx| {
-            it.restore_consumer_state(replica.consumer, state, cx)
+    fn adopt_state(&mut self, state: DecodedState, cx: &mut ClusterContext<'_>) {
+        self.decoding = None;
+        if let Err(error) = cx.try_with_stream(self.consumer, |it, cx| {
+            it.restore_consumer_state(self.consumer, state, cx)
         }) {
-            self.fail_consumer(number, error.to_string(), cx);
+            self.fail(error.to_string(), cx);
         }
     }
 
-    fn fail_consumer(&mut self, number: GroupId, error: String, cx: &mut ClusterContext<'_>) {
-        let Some(replica) = self.consumers.get_mut(&number) else { return };
-        let text = format!("JetStream consumer {} critical write error: {error}", replica.label);
+    pub fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
+        let text = format!("JetStream consumer {} critical write error: {error}", self.label);
         cx.out.log(Level::Error, &text);
-        replica.failure.get_or_insert(error);
-        self.give_up_leadership(number, cx);
+        self.failure.get_or_insert(error);
+        cx.groups.step_down(self.id, None, cx.time, cx.out);
     }
 
     /// Applies an entry to a consumer. False if a task finishes that.
-    pub(crate) fn apply_to_consumer(
+    pub(super) fn apply(
         &mut self,
-        number: GroupId,
         record: &Arc<Record>,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let Some(replica) = self.consumers.get_mut(&number).filter(|c| c.failure.is_none()) else {
+        if self.failure.is_some() {
             return true;
-        };
-        if let [Entry { kind: EntryKind::Snapshot, data }] = record.entry.entries.as_slice()
-            && !replica.delivers
-        {
-            replica.operations += 1;
-            return self.restore_consumer(number, data, cx);
         }
-        let id = replica.consumer;
+        if let [Entry { kind: EntryKind::Snapshot, data }] = record.entry.entries.as_slice()
+            && !self.delivers
+        {
+            self.operations += 1;
+            return self.restore(data, work, cx);
+        }
+        let id = self.consumer;
         let mut ops = Vec::with_capacity(record.entry.entries.len());
         let mut failure = None;
         for entry in &record.entry.entries {
             match entry.kind {
                 EntryKind::Normal => match consumer::decode(&entry.data) {
-                    Ok(ConsumerOp::PullAdded(reply)) if replica.requests.len() < MAX_KEPT => {
-                        replica.requests.push(Bytes::copy_from_slice(&reply));
+                    Ok(ConsumerOp::PullAdded(reply)) if self.requests.len() < MAX_KEPT => {
+                        self.requests.push(Bytes::copy_from_slice(&reply));
                     }
                     Ok(ConsumerOp::PullRemoved(reply)) => {
-                        replica.requests.retain(|kept| *kept != reply)
+                        self.requests.retain(|kept| *kept != reply)
                     }
                     Ok(op) => ops.push(op),
                     Err(error) => failure = Some(error.to_string()),
                 },
                 // A leader sends its state to new replicas.
-                EntryKind::Snapshot if !replica.delivers => {
+                EntryKind::Snapshot if !self.delivers => {
                     ops.clear();
                     let state = DecodedState::of(&entry.data);
                     let restored =
@@ -295,34 +266,113 @@ impl ClusterState {
                 _ => {}
             }
             if let Some(error) = failure {
-                self.fail_consumer(number, error, cx);
+                self.fail(error, cx);
                 return true;
             }
         }
-        replica.operations += record.entry.entries.len();
+        self.operations += record.entry.entries.len();
         cx.with_stream(id, |it, cx| it.apply_to_consumer(id, &ops, cx));
         true
     }
 
-    /// Asks the meta leader to delete an inactive consumer.
-    pub(crate) fn delete_unused(&mut self, id: ConsumerId, cx: &mut ClusterContext<'_>) {
-        self.unused.remove(&id);
-        let Some((account, stream, name)) =
-            cx.engine.entry(id).and_then(|it| it.place_of_consumer(id))
-        else {
-            return;
-        };
-        let found = self.meta.assignments().consumer(&account, &stream, &name);
-        let Some(assignment) = found.map(|found| (**found).clone()) else { return };
-        let op = Op::RemoveConsumer(ConsumerAssignment { reply: String::new(), ..assignment });
-        self.forward_proposal(op, cx);
-        // A change of meta leader may lose the proposal, so retry later.
-        self.unused.insert(id, cx.time + RETRY_INTERVAL);
+    /// Adopts the snapshot that a task has decoded, unless a newer one has come. Returns whether it did.
+    pub(super) fn decoded(
+        &mut self,
+        mark: JobId,
+        state: DecodedState,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let is_latest = self.decoding == Some(mark);
+        if is_latest {
+            self.adopt_state(state, cx);
+            cx.groups.applied(self.id, cx.time, cx.out);
+        }
+        is_latest
     }
 
-    pub(crate) fn tick_unused(&mut self, cx: &mut ClusterContext<'_>) {
-        let due = self.unused.iter().filter(|(_, at)| **at <= cx.time);
-        let due: Vec<ConsumerId> = due.map(|(id, _)| *id).collect();
-        due.into_iter().for_each(|id| self.delete_unused(id, cx));
+    /// Takes a snapshot if the log is long.
+    pub(super) fn compact_if_long(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.operations >= cx.settings.compaction.consumer_operations {
+            self.compact(cx);
+        }
+    }
+
+    /// Takes a snapshot, if the log has entries and all of them are applied.
+    pub(super) fn compact(&mut self, cx: &mut ClusterContext<'_>) {
+        let Some((index, _)) = cx.groups.compactable(self.id) else { return };
+        if self.failure.is_some() || self.encoding.is_some() || self.decoding.is_some() {
+            return;
+        }
+        let (id, consumer) = (self.id, self.consumer);
+        if cx.with_stream(consumer, |it, cx| it.spawn_state_encoding(consumer, id, cx))
+            == Some(true)
+        {
+            (self.operations, self.encoding) = (0, Some(index));
+        } else if let Some(state) =
+            cx.engine.consumer_mut(consumer).and_then(|it| it.encode_state(cx.now))
+        {
+            self.operations = 0;
+            cx.groups.install_snapshot(id, index, state, cx.time, cx.out);
+        }
+    }
+
+    /// Installs the snapshot that a task has encoded.
+    pub fn encoded(&mut self, state: Bytes, cx: &mut ClusterContext<'_>) {
+        if let Some(index) = self.encoding.take() {
+            cx.groups.install_snapshot(self.id, index, state, cx.time, cx.out);
+        }
+    }
+
+    /// Proposes all operations that the consumer has gathered.
+    pub(super) fn propose(&self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+        work.proposers.stop_lingering(self.consumer.into());
+        let ops = cx.engine.consumer_mut(self.consumer).map(ConsumerEntry::take_proposals);
+        propose_all(self.id, self.leads, consumer::encode_all(&ops.unwrap_or_default()), cx);
+    }
+
+    /// Steps down in good order: the acknowledgements that it has gathered are proposed first.
+    pub(super) fn hand_over(
+        &self,
+        successor: Option<PeerId>,
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if self.delivers {
+            pull_requests::send(self.id, &self.group, &[], cx);
+        }
+        self.propose(work, cx);
+        cx.groups.step_down(self.id, successor, cx.time, cx.out);
+    }
+
+    /// Replaces the pull requests that this follower keeps for the leader.
+    pub(super) fn keep_requests(&mut self, replies: Vec<Bytes>) {
+        self.requests = replies;
+    }
+
+    /// Returns whether the replica follows, or leads and is able to. `stream` is its stream's replica.
+    pub(super) fn check(
+        &mut self,
+        stream: Option<&StreamReplica>,
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if cx.groups.raft(self.id).is_none_or(|raft| raft.state() != State::Leader) {
+            return true;
+        }
+        self.start_delivering(work, cx);
+        let is_behind = stream.is_some_and(|stream| {
+            let current_at = stream.progress.current_at.unwrap_or_default().max(self.elected_at);
+            let has_leader = stream.leader.is_some_and(|leader| leader != cx.own);
+            stream.failure.is_some()
+                || (stream.progress.catch_up.is_some() && has_leader)
+                || current_at + BEHIND_FOR < cx.time
+        });
+        if !is_behind && self.failure.is_none() {
+            return self.delivers;
+        }
+        if let Some(successor) = ready_successor(self.id, self.leads(), cx) {
+            self.hand_over(Some(successor), work, cx);
+        }
+        false
     }
 }

@@ -6,10 +6,14 @@
 //!
 //! Each replica expires messages by its own clock, so those with a time to live, and those past half
 //! of `max_age`, are left out. A replica that cannot be sure of its hash has none.
+//!
+//! Invariant: a shard has at most one part under way.
 
-use crate::entries::stream::Marker;
+use super::streams::StreamReplicas;
+use crate::entries::stream::{Marker, StreamOp};
 use crate::raft::Time;
-use crate::shard::Scrub;
+use crate::raft::types::PeerId;
+use crate::shard::{ClusterContext, Scrub};
 use jetstream::headers;
 use jetstream::shard::GroupId;
 use jetstream::store::Store;
@@ -129,23 +133,43 @@ pub(crate) struct DigestPass {
 }
 
 impl DigestPass {
+    /// Takes the next step in comparing the replicas of the streams that this shard leads.
+    pub fn step(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+        let pace = cx.settings.scrub;
+        let Some(first) = self.due_group(pace, cx.time) else { return };
+        let can_compare = |peer: &PeerId| *peer != cx.own && cx.has_extensions(*peer);
+        let mut led = streams.range(first..).filter(|(_, replica)| replica.leads.is_some());
+        let next = led.find(|(id, _)| cx.groups.peers(**id).iter().any(can_compare));
+        let Some((&id, replica)) = next else { return self.finish(pace, cx.time) };
+        let marker = if self.is_waiting_for(id) {
+            let rate = pace.bytes_per_second / cx.shard.stream_shards().len() as u64;
+            self.end_part(&replica.progress.digest, rate, cx.time)
+        } else {
+            let (stream, part) = (cx.engine.stream(replica.stream), cx.random.next());
+            stream.map(|stream| self.begin_part(id, stream, part, cx.time, cx.now))
+        };
+        if let Some(marker) = marker {
+            replica.propose(Some(StreamOp::Marker(marker)), cx);
+        }
+    }
+
     /// The lowest group that the pass has not finished, if a step is due.
-    pub fn due_group(&self, pace: Scrub, now: Time) -> Option<GroupId> {
+    fn due_group(&self, pace: Scrub, now: Time) -> Option<GroupId> {
         (self.due.unwrap_or(pace.first_after) <= now).then_some(self.group)
     }
 
     /// Ends the pass: no group is left.
-    pub fn finish(&mut self, pace: Scrub, now: Time) {
+    fn finish(&mut self, pace: Scrub, now: Time) {
         *self = DigestPass { due: Some(now + pace.pause), ..DigestPass::default() };
     }
 
     /// Whether the next step for `group` is [`DigestPass::end_part`].
-    pub fn is_waiting_for(&self, group: GroupId) -> bool {
+    fn is_waiting_for(&self, group: GroupId) -> bool {
         self.group == group && self.pending.is_some()
     }
 
     /// Returns the marker that begins the next step of a stream. `id` must be random.
-    pub fn begin_part(
+    fn begin_part(
         &mut self,
         group: GroupId,
         stream: &Stream,
@@ -164,7 +188,7 @@ impl DigestPass {
     }
 
     /// Returns the marker with the leader's hash, once it has one.
-    pub fn end_part(
+    fn end_part(
         &mut self,
         own: &ReplicaDigest,
         bytes_per_second: u64,

@@ -5,10 +5,14 @@
 //! ([`DiskReserve`]). Until it can allocate the file again, it announces that it is full. A leader
 //! refuses messages that it could commit only with the help of such servers ([`FullServers`]),
 //! which leaves the freed space to elections, acknowledgements and removals.
+//!
+//! Invariant: the file is allocated only while the disk has room besides it.
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
+use crate::shard::ClusterContext;
 use jetstream::disk::{OpenMode, SharedDisk, remove_file_if_exists};
+use jetstream::shard::{ClientId, Outgoing};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -33,8 +37,18 @@ impl DiskReserve {
         DiskReserve { disk, dir: dir.to_owned(), bytes, is_allocated: false }
     }
 
+    /// Tells the engine whether the disk is full, and the other servers while it is.
+    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        let is_full = self.check();
+        cx.engine_context().set_disk_full(is_full);
+        if is_full {
+            let message = Outgoing::plain(FULL_SUBJECT.as_bytes(), &cx.own.0);
+            cx.out.send(&cx.settings.system_account, ClientId::API, message);
+        }
+    }
+
     /// Allocates or releases the file as the free space demands. Returns whether the disk is full.
-    pub fn check(&mut self) -> bool {
+    fn check(&mut self) -> bool {
         if self.bytes == 0 {
             return false;
         }
@@ -87,5 +101,21 @@ impl FullServers {
         let is_full = |peer: &PeerId| self.0.get(peer).is_some_and(|until| now < *until);
         let others = members.iter().filter(|peer| !is_full(peer) && is_online(**peer));
         members.iter().any(is_full) && others.count() <= members.len() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_lacks_space_only_without_a_majority_of_other_servers() {
+        let members = [1, 2, 3].map(|n| PeerId([n; 8]));
+        let mut full = FullServers::default();
+        assert!(full.insert(members[0], Time::ZERO) && !full.insert(members[0], Time::ZERO));
+        assert!(!full.are_needed_by(&members, |_| true, Time::ZERO));
+        let is_online = |peer| peer != members[1];
+        assert!(full.are_needed_by(&members, is_online, Time::ZERO));
+        assert!(!full.are_needed_by(&members, is_online, FULL_FOR));
     }
 }

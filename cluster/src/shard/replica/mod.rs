@@ -1,14 +1,475 @@
 //! Joins the streams and consumers of a shard to their RAFT groups.
+//!
+//! [`Replicas`] owns the [`StreamReplica`]s and [`ConsumerReplica`]s, and passes each its group's
+//! events and entries.
+//!
+//! Invariant: each replica has one group and one asset in the engine, and a replica that cannot
+//! apply its next entry is among the stalled ones or has failed.
 
-pub(crate) mod apply;
-pub(crate) mod catchup;
-pub(crate) mod checks;
+mod apply;
+mod catchup;
+mod catchup_sender;
+mod checks;
 pub(crate) mod compaction;
 pub(crate) mod consumers;
-pub(crate) mod digests;
+mod digests;
 pub(crate) mod disk_reserve;
-pub(crate) mod propose;
+mod propose;
 pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
 pub(crate) mod repair;
+pub(crate) mod scrub;
 pub(crate) mod streams;
+
+use super::ClusterContext;
+use super::assets::local_id;
+use super::context::Services;
+use super::groups::job::Opening;
+use super::groups::{GroupEvent, traffic_account};
+use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::raft::storage::LogOptions;
+use crate::raft::types::{Index, PeerId, PeerState, Record};
+use crate::raft::{Config, Time};
+use catchup_sender::CatchupSenders;
+use checks::CheckSchedule;
+use consumers::ConsumerReplica;
+use digests::DigestPass;
+use disk_reserve::FullServers;
+use jetstream::metadata::Metadata;
+use jetstream::shard::{
+    AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, StreamId, Target,
+};
+use jetstream::store::Scrubbed;
+use jetstream::store::error::StoreResult;
+use jetstream::types::StreamState;
+use propose::Proposers;
+use pull_requests::NewPulls;
+use repair::RepairCounts;
+use scrub::ScrubCursor;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use streams::{StreamReplica, StreamReplicas};
+use xxhash_rust::xxh64::xxh64;
+
+/// What replicas leave for later turns, and the few facts that they share. It leads to no replica.
+#[derive(Default)]
+struct Worklists {
+    /// Replicas of streams that cannot apply their next entry yet.
+    stalled: BTreeSet<GroupId>,
+    /// Those of them that wait only because a turn was over.
+    cut: BTreeSet<GroupId>,
+    /// Stream replicas whose review continues in the next turn.
+    reviewing: BTreeSet<GroupId>,
+    /// Consumers whose snapshots a task decodes, by the mark of the task.
+    decoding: BTreeMap<JobId, GroupId>,
+    /// Replicas that are catching up, by their inboxes.
+    inboxes: BTreeMap<String, GroupId>,
+    proposers: Proposers,
+    pulls: NewPulls,
+    checks: CheckSchedule,
+    repairs: RepairCounts,
+    full_servers: FullServers,
+    /// The value of [`checks::trusts_assignments`] that streams were last given.
+    trusts_assignments: bool,
+}
+
+/// The replicas of one shard; see the module.
+#[derive(Default)]
+pub(crate) struct Replicas {
+    streams: StreamReplicas,
+    consumers: BTreeMap<GroupId, ConsumerReplica>,
+    /// Group ids, by the engine's id of the stream or consumer.
+    groups_of: BTreeMap<AssetId, GroupId>,
+    /// Consumers' groups by name.
+    consumer_groups: BTreeMap<String, GroupId>,
+    work: Worklists,
+    senders: CatchupSenders,
+    scrub: ScrubCursor,
+    digests: DigestPass,
+}
+
+impl Replicas {
+    /// The group of a local stream or consumer, if it is replicated.
+    pub fn group_id(&self, local: impl Into<AssetId>) -> Option<GroupId> {
+        self.groups_of.get(&local.into()).copied()
+    }
+
+    /// The same by name.
+    pub fn group_of(&self, asset: &Asset, engine: &Shard) -> Option<GroupId> {
+        self.group_id(local_id(asset, engine)?)
+    }
+
+    pub fn stream(&self, id: GroupId) -> Option<&StreamReplica> {
+        self.streams.get(&id)
+    }
+
+    pub fn stream_mut(&mut self, id: GroupId) -> Option<&mut StreamReplica> {
+        self.streams.get_mut(&id)
+    }
+
+    pub fn consumer(&self, id: GroupId) -> Option<&ConsumerReplica> {
+        self.consumers.get(&id)
+    }
+
+    pub fn consumer_mut(&mut self, id: GroupId) -> Option<&mut ConsumerReplica> {
+        self.consumers.get_mut(&id)
+    }
+
+    fn of_stream(&self, stream: StreamId) -> Option<&StreamReplica> {
+        self.stream(self.group_id(stream)?)
+    }
+
+    /// The groups of all streams and consumers.
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.streams.keys().chain(self.consumers.keys()).copied().collect()
+    }
+
+    /// The number of replicas.
+    pub fn count(&self) -> usize {
+        self.groups_of.len()
+    }
+
+    /// How many streams and consumers here this server does not lead.
+    pub fn follower_counts(&self) -> (usize, usize) {
+        let streams = self.streams.values().filter(|replica| !replica.leads()).count();
+        (streams, self.consumers.values().filter(|replica| !replica.leads()).count())
+    }
+
+    pub fn repair_counts(&self) -> RepairCounts {
+        self.work.repairs
+    }
+
+    /// The catch-ups that wait for messages.
+    #[cfg(test)]
+    pub fn open_catch_ups(&self) -> usize {
+        self.work.inboxes.len()
+    }
+
+    /// How many sequences a replica on another server still has to fetch from this one.
+    pub fn catch_up_lag(&self, id: GroupId, peer: PeerId) -> Option<u64> {
+        self.senders.lag(id, &peer.to_string())
+    }
+
+    /// See [`StreamReplica::complete_state`].
+    pub fn complete_state(
+        &self,
+        stream: &Asset,
+        applied: Index,
+        cx: &mut ClusterContext<'_>,
+    ) -> Option<StreamState> {
+        self.stream(self.group_of(stream, cx.engine)?)?.complete_state(applied, cx)
+    }
+
+    /// Joins a stream's group. For `is_starting` see [`open_group`].
+    pub fn join_stream(
+        &mut self,
+        stream: StreamId,
+        assignment: &StreamAssignment,
+        is_starting: bool,
+        cx: &mut ClusterContext<'_>,
+    ) -> GroupId {
+        let labels =
+            [("type", "stream"), ("account", assignment.account()), ("stream", assignment.name())];
+        let id = open_group(&assignment.group, &labels, is_starting, cx);
+        self.groups_of.insert(stream.into(), id);
+        self.streams.insert(id, StreamReplica::new(id, stream, assignment));
+        self.choose_traffic_account(id, cx);
+        id
+    }
+
+    /// Joins a consumer's group.
+    pub fn join_consumer(
+        &mut self,
+        consumer: ConsumerId,
+        assignment: &ConsumerAssignment,
+        is_starting: bool,
+        cx: &mut ClusterContext<'_>,
+    ) -> GroupId {
+        let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
+        let labels =
+            [("type", "consumer"), ("account", account), ("stream", stream), ("consumer", name)];
+        let id = open_group(&assignment.group, &labels, is_starting, cx);
+        self.groups_of.insert(consumer.into(), id);
+        self.consumer_groups.insert(assignment.group.name.clone(), id);
+        self.consumers.insert(id, ConsumerReplica::new(id, consumer, assignment, cx.time));
+        self.choose_traffic_account(id, cx);
+        id
+    }
+
+    /// Follows a new assignment of a group that stays.
+    pub fn reassign(
+        &mut self,
+        id: GroupId,
+        group: &Group,
+        is_settling: bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        cx.groups.assign(id, &group.peers, cx.time, cx.out);
+        if let Some(replica) = self.streams.get_mut(&id) {
+            replica.follow_limits(is_settling, &mut self.work, cx);
+        }
+    }
+
+    /// Leaves the group of a stream or consumer, and removes its log.
+    pub fn leave(&mut self, local: AssetId, cx: &mut ClusterContext<'_>) {
+        let Some(id) = self.groups_of.remove(&local) else { return };
+        if let Some(replica) = self.consumers.remove(&id) {
+            self.consumer_groups.remove(replica.group());
+            cx.close_group(id, replica.group());
+        } else if let Some(mut replica) = self.streams.remove(&id) {
+            replica.end_catch_up(&mut self.work, cx);
+            cx.out.unsubscribe(&cx.settings.system_account, &replica.sync, Target::Cluster);
+            cx.close_group(id, &replica.group);
+            cx.changes.resume_deferred(&replica.account, &replica.name);
+        }
+    }
+
+    /// Returns whether the group has moved to another account; see [`traffic_account`].
+    fn choose_traffic_account(&self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
+        let of_stream = self.stream(id).map(|replica| &*replica.account);
+        let owner = of_stream.or_else(|| self.consumer(id).map(ConsumerReplica::account));
+        owner.is_some_and(|owner| traffic_account::choose(id, owner, cx))
+    }
+
+    pub fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
+        if let Some(replica) = self.consumers.get_mut(&id) {
+            replica.on_event(event, &mut self.work, cx);
+        } else if let Some(replica) = self.streams.get_mut(&id) {
+            replica.on_event(event, &mut self.work, cx);
+        }
+    }
+
+    /// Whether the next record of a group can be applied.
+    pub fn can_apply(&self, id: GroupId, engine: &Shard) -> bool {
+        match self.stream(id) {
+            Some(replica) => replica.can_apply(engine),
+            None => self.consumer(id).is_none_or(ConsumerReplica::can_apply),
+        }
+    }
+
+    /// Applies a group's committed record. Returns whether all of it was applied.
+    pub fn apply(
+        &mut self,
+        id: GroupId,
+        record: &Arc<Record>,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if let Some(replica) = self.consumers.get_mut(&id) {
+            return replica.apply(record, &mut self.work, cx);
+        }
+        self.streams.get_mut(&id).is_none_or(|replica| replica.apply(record, 0, &mut self.work, cx))
+    }
+
+    /// Follows up on a run of records that a group has applied.
+    pub fn applied(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+        if let Some(replica) = self.streams.get_mut(&id) {
+            replica.compact_if_long(cx);
+            if replica.progress.current_at.is_none() {
+                // Readers wait for this.
+                replica.update_status(&mut self.work, cx);
+            }
+        } else if let Some(replica) = self.consumers.get_mut(&id) {
+            replica.compact_if_long(cx);
+        }
+    }
+
+    /// See [`StreamReplica::update_status`].
+    pub fn update_status(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+        if let Some(replica) = self.streams.get_mut(&id) {
+            replica.update_status(&mut self.work, cx);
+        }
+    }
+
+    /// Takes a snapshot of a stream or consumer, if its log has entries and all of them are applied.
+    pub fn compact(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+        if let Some(replica) = self.consumers.get_mut(&id) {
+            replica.compact(cx);
+        } else if let Some(replica) = self.streams.get_mut(&id) {
+            replica.compact(cx);
+        }
+    }
+
+    /// Steps down in good order, if this server leads a group.
+    pub fn hand_over(
+        &mut self,
+        id: GroupId,
+        successor: Option<PeerId>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        match self.consumers.get(&id) {
+            Some(replica) => replica.hand_over(successor, &mut self.work, cx),
+            None => cx.groups.step_down(id, successor, cx.time, cx.out),
+        }
+    }
+
+    fn can_resume(&self, id: GroupId, engine: &Shard) -> bool {
+        self.stream(id).is_none_or(|replica| replica.can_resume(engine))
+    }
+
+    /// Whether a stalled replica could go on while changes of its assignment wait for its store.
+    pub fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
+        let mut stalled = self.work.stalled.iter().filter_map(|id| self.stream(*id));
+        stalled.any(|it| cx.changes.is_blocked(&it.account, &it.name) && it.can_resume(cx.engine))
+    }
+
+    /// Resumes the stalled replicas that are ready.
+    pub fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
+        let stalled = self.work.stalled.iter().copied();
+        let ready: Vec<GroupId> = stalled.filter(|id| self.can_resume(*id, cx.engine)).collect();
+        ready.into_iter().for_each(|id| self.resume(id, cx));
+    }
+
+    /// Resumes the records that the end of a turn has cut, as long as this turn lasts.
+    pub fn resume_cut(&mut self, cx: &mut ClusterContext<'_>) {
+        while !self.work.cut.is_empty()
+            && !cx.out.is_turn_over()
+            && let Some(id) = self.work.cut.pop_first()
+        {
+            if self.work.stalled.contains(&id) && self.can_resume(id, cx.engine) {
+                self.resume(id, cx);
+            }
+        }
+    }
+
+    fn resume(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+        self.work.stalled.remove(&id);
+        self.work.cut.remove(&id);
+        if let Some(replica) = self.streams.get_mut(&id) {
+            replica.resume(&mut self.work, cx);
+        }
+    }
+
+    /// Passes the purges that have ended to their replicas.
+    pub fn end_purges(&mut self, cx: &mut ClusterContext<'_>) {
+        while let Some((stream, purged)) = cx.engine.outbox().take_purged() {
+            if let Some(replica) = self.group_id(stream).and_then(|id| self.streams.get_mut(&id)) {
+                replica.end_purge(purged, &mut self.work, cx);
+            }
+        }
+    }
+
+    /// Passes a decoded snapshot to its consumer. Returns the group, if the consumer has adopted it.
+    pub fn decoded(
+        &mut self,
+        mark: JobId,
+        state: DecodedState,
+        cx: &mut ClusterContext<'_>,
+    ) -> Option<GroupId> {
+        let id = self.work.decoding.remove(&mark)?;
+        self.consumers.get_mut(&id)?.decoded(mark, state, cx).then_some(id)
+    }
+
+    /// Takes the result of a job of the scrub.
+    pub fn scrubbed(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
+        self.scrub.record(outcome);
+    }
+
+    /// Handles a message of a catch-up or a list of pull requests; `false` for other subjects.
+    pub fn on_message(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if subject.starts_with(pull_requests::PREFIX) {
+            if let Some((group, replies)) = pull_requests::decode(&message.payload)
+                && let Some(id) = self.consumer_groups.get(group)
+                && let Some(replica) = self.consumers.get_mut(id)
+            {
+                replica.keep_requests(replies);
+            }
+        } else if let Some(id) = self.work.inboxes.get(subject) {
+            let replica = self.streams.get_mut(id);
+            if let Some(catch_up) = replica.and_then(|replica| replica.progress.catch_up.as_mut()) {
+                catch_up.received(message, cx.time);
+            }
+        } else if subject.starts_with("$JSC.SYNC.") || subject.starts_with(repair::PREFIX) {
+            self.senders.start(subject, message, &self.streams, cx);
+        } else if subject.starts_with("$JSC.ACK.") {
+            self.senders.acknowledged(subject, message, cx);
+        } else {
+            return subject.starts_with("$JSC.R.");
+        }
+        true
+    }
+
+    /// Does one step of each review and of each catch-up that this shard serves.
+    pub fn work(&mut self, cx: &mut ClusterContext<'_>) {
+        self.review_streams(cx);
+        self.senders.send(&self.streams, cx);
+    }
+
+    /// Whether [`Replicas::work`] or [`Replicas::resume_stalled`] has something to do.
+    pub fn has_work(&self, services: &Services, engine: &Shard) -> bool {
+        self.can_review(engine)
+            || self.work.stalled.iter().any(|id| self.can_resume(*id, engine))
+            || self.senders.can_send(&self.streams, services, engine)
+    }
+
+    /// When [`Replicas::check`] or [`Replicas::propose_changes`] has something to do.
+    pub fn deadline(&self) -> Time {
+        let others = [self.work.pulls.deadline(), self.work.proposers.deadline()];
+        others.into_iter().flatten().fold(self.work.checks.deadline(), Time::min)
+    }
+
+    /// Checks that replicas, their groups and the engine's streams agree with each other.
+    pub fn check_invariants(&self, engine: &Shard) {
+        let streams =
+            self.streams.iter().map(|(group, replica)| (group, AssetId::Stream(replica.stream)));
+        let consumers =
+            self.consumers.iter().map(|(group, replica)| (group, replica.consumer().into()));
+        for (group, asset) in streams.chain(consumers) {
+            assert_eq!(self.groups_of.get(&asset), Some(group), "the group of a replica");
+        }
+        assert_eq!(self.groups_of.len(), self.streams.len() + self.consumers.len(), "replicas");
+        for (group, replica) in &self.streams {
+            assert!(engine.stream(replica.stream).is_some(), "{} has no stream", replica.label());
+            let is_resumed = replica.progress.is_idle() || self.work.stalled.contains(group);
+            assert!(
+                is_resumed || replica.failure.is_some(),
+                "{} is never resumed",
+                replica.label()
+            );
+        }
+    }
+}
+
+/// Opens the group of a stream or consumer. `is_starting`: it was assigned before this server started.
+fn open_group(
+    group: &Group,
+    labels: &[(&str, &str)],
+    is_starting: bool,
+    cx: &mut ClusterContext<'_>,
+) -> GroupId {
+    let id = cx.engine.next_id(GroupId::new);
+    let mut metadata = Metadata::default();
+    for (key, value) in labels {
+        metadata.insert(key, value);
+    }
+    let members = u32::try_from(group.peers.len()).unwrap_or(u32::MAX);
+    let options = LogOptions {
+        disk: cx.engine.disk().clone(),
+        dir: cx.logs_dir().join(&group.name),
+        group: group.name.clone(),
+        storage: group.storage,
+        keys: cx.engine.settings().keys.clone(),
+        metadata,
+        secrets: cx.engine.files().secrets().clone(),
+        bootstrap: Some(PeerState::expecting(members, &group.peers)),
+        was_member: is_starting,
+    };
+    let hash = xxh64(group.name.as_bytes(), 0);
+    let mut config = Config::new(cx.own, hash, cx.random.next());
+    config.parameters = cx.settings.raft.clone();
+    config.assigned.clone_from(&group.peers);
+    config.initializing = !is_starting;
+    // The preferred peer may have the only copy of the data in its store, and an empty log like everybody else.
+    // After a restart the assignment may be old: wait for that peer only if it still belongs to the group.
+    let can_wait = !is_starting || group.preferred.is_some_and(|peer| group.has(peer));
+    config.joining = group.scale_up && group.preferred != Some(cx.own) && can_wait;
+    config.has_only_state = group.scale_up && group.preferred == Some(cx.own);
+    cx.groups.open(id, config, Opening::new(id, options, cx.now));
+    id
+}

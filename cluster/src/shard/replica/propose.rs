@@ -3,26 +3,31 @@
 //! Proposals accumulate in the engine during a turn, and are sent together at its end. While a group has entries in
 //! flight they keep accumulating, so that a busy stream pays for one entry and one sync per round trip.
 //! Acknowledgements that nobody waits for linger a moment, so that they share the entry of the next deliveries.
+//!
+//! Invariant: an asset with proposals stays a proposer until its group has got them.
 
+use super::Replicas;
 use crate::entries::consumer;
-use crate::entries::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp, encode_all};
+use crate::entries::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
 use crate::meta::op::Op;
 use crate::raft::Time;
-use crate::shard::api::router::Request;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::raft::types::Term;
+use crate::shard::ClusterContext;
+use crate::shard::api::request::Request;
 use bytes::Bytes;
 use jetstream::api::command::Command;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::requests::{self, MessageDeleteRequest};
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::consumer::ConsumerOp;
-use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, GroupId, Incoming, Level, StreamId};
+use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, GroupId, Incoming, Level, Shard};
 use jetstream::store;
 use jetstream::store::error::StoreError;
 use jetstream::store::file::record::MAX_SEQUENCE;
 use jetstream::store::filter::SubjectFilter;
-use jetstream::stream::{Change, Stream};
+use jetstream::stream::Stream;
 use jetstream::types::StreamSequence;
+use std::collections::BTreeSet;
 
 /// With this many uncommitted entries in a group, small proposals wait for the next commit.
 const ENTRIES_IN_FLIGHT: u64 = 2;
@@ -31,34 +36,77 @@ const FULL_ENTRY_BYTES: u64 = 128 << 10;
 /// The longest that acknowledgements linger. If the leader dies meanwhile, their messages are delivered again.
 const LINGER: Time = Time::from_millis(5);
 
-impl ClusterState {
-    /// Proposes what the leaders on this server have gathered, as far as their groups have room.
-    pub(crate) fn propose_changes(&mut self, cx: &mut ClusterContext<'_>) {
-        let mut proposers = cx.engine.outbox().take_proposers();
-        proposers.append(&mut self.replication.held_back);
-        let may_linger =
-            self.replication.lingering.is_empty() || cx.time < self.replication.linger_until;
+/// The streams and consumers whose proposals wait.
+#[derive(Default)]
+pub(super) struct Proposers {
+    /// Those that wait for room in their groups.
+    held_back: BTreeSet<AssetId>,
+    /// Consumers whose acknowledgements wait for more proposals, and until when.
+    lingering: BTreeSet<AssetId>,
+    linger_until: Time,
+}
+
+impl Proposers {
+    /// Adds those whose wait is over to the `new` proposers. Also returns whether any may still linger.
+    fn take(&mut self, mut new: BTreeSet<AssetId>, now: Time) -> (BTreeSet<AssetId>, bool) {
+        new.append(&mut self.held_back);
+        let may_linger = self.lingering.is_empty() || now < self.linger_until;
         if !may_linger {
-            proposers.append(&mut self.replication.lingering);
+            new.append(&mut self.lingering);
         }
+        (new, may_linger)
+    }
+
+    fn hold_back(&mut self, asset: AssetId) {
+        self.held_back.insert(asset);
+    }
+
+    fn linger(&mut self, asset: AssetId, now: Time) {
+        if self.lingering.is_empty() {
+            self.linger_until = now + LINGER;
+        }
+        self.lingering.insert(asset);
+    }
+
+    pub fn stop_lingering(&mut self, asset: AssetId) {
+        self.lingering.remove(&asset);
+    }
+
+    pub fn deadline(&self) -> Option<Time> {
+        (!self.lingering.is_empty()).then_some(self.linger_until)
+    }
+}
+
+impl Replicas {
+    /// Proposes what the leaders on this server have gathered, as far as their groups have room.
+    /// `delays_start` says which new consumers must not propose their start yet.
+    pub fn propose_changes(
+        &mut self,
+        delays_start: impl Fn(ConsumerId, &Shard) -> bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let new = cx.engine.outbox().take_proposers();
+        let (proposers, may_linger) = self.work.proposers.take(new, cx.time);
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
             if asset.consumer().is_some_and(|it| {
                 cx.engine.consumer_mut(it).is_some_and(ConsumerEntry::take_new_requests)
             }) {
-                self.record_new_requests(id, cx);
+                self.work.pulls.record(id, cx.time);
             }
             let bytes =
                 asset.stream().and_then(|it| cx.engine.stream(it)?.proposed_bytes()).unwrap_or(0);
-            let is_busy = self.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
-            if (is_busy && bytes < FULL_ENTRY_BYTES) || self.groups.is_congested(id) {
-                self.replication.held_back.insert(asset);
+            let is_busy = cx.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
+            if (is_busy && bytes < FULL_ENTRY_BYTES) || cx.groups.is_congested(id) {
+                self.work.proposers.hold_back(asset);
                 continue;
             }
             match asset {
-                AssetId::Stream(stream) => self.propose_for_stream(id, stream, None, cx),
-                AssetId::Consumer(it) if self.delays_start(it, cx.engine) => {
-                    self.replication.held_back.insert(asset);
+                AssetId::Stream(_) => {
+                    self.streams.get(&id).into_iter().for_each(|it| it.propose(None, cx))
+                }
+                AssetId::Consumer(it) if delays_start(it, cx.engine) => {
+                    self.work.proposers.hold_back(asset);
                 }
                 AssetId::Consumer(it)
                     if may_linger
@@ -67,67 +115,21 @@ impl ClusterState {
                             .entry(it)
                             .is_some_and(|entry| entry.proposals_can_wait(it)) =>
                 {
-                    if self.replication.lingering.is_empty() {
-                        self.replication.linger_until = cx.time + LINGER;
-                    }
-                    self.replication.lingering.insert(asset);
+                    self.work.proposers.linger(asset, cx.time);
                 }
-                AssetId::Consumer(consumer) => self.propose_for_consumer(id, consumer, cx),
+                AssetId::Consumer(_) => {
+                    if let Some(replica) = self.consumers.get(&id) {
+                        replica.propose(&mut self.work, cx);
+                    }
+                }
             }
-        }
-    }
-
-    /// Proposes all operations that a consumer has gathered.
-    pub(crate) fn propose_for_consumer(
-        &mut self,
-        id: GroupId,
-        asset: ConsumerId,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        self.replication.lingering.remove(&asset.into());
-        let ops =
-            cx.engine.consumer_mut(asset).map(ConsumerEntry::take_proposals).unwrap_or_default();
-        self.propose_all(id, consumer::encode_all(&ops), cx);
-    }
-
-    /// Proposes all changes that a stream has gathered, and then `last`.
-    pub(crate) fn propose_for_stream(
-        &mut self,
-        id: GroupId,
-        stream: StreamId,
-        last: Option<StreamOp>,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let changes = cx.engine.replica(stream).map(Stream::take_proposals).unwrap_or_default();
-        let name = self.stream_replicas.get(&id).map_or("", |replica| &replica.name);
-        let is_message =
-            |change: &&Change| matches!(change, Change::Message(_) | Change::Batched(..));
-        let messages = changes.iter().filter(is_message).count();
-        let ops = changes.into_iter().map(|change| StreamOp::of(change, name));
-        match encode_all(ops.chain(last)) {
-            Ok(entries) => {
-                self.count_replicated(id, messages, &entries, cx);
-                self.propose_all(id, entries, cx);
-            }
-            // The stream counts them as in flight until it stops leading.
-            Err(_) => self.give_up_leadership(id, cx),
-        }
-    }
-
-    fn propose_all(&mut self, id: GroupId, entries: Vec<Bytes>, cx: &mut ClusterContext<'_>) {
-        let of_stream = self.stream_replicas.get(&id).and_then(|replica| replica.leads);
-        let term = of_stream.or_else(|| self.consumers.get(&id)?.leads);
-        if let Some(term) = term.filter(|_| !entries.is_empty()) {
-            // A refusal means that the leadership has ended. The event for that follows, and drops the proposals in
-            // flight.
-            let _refused = self.groups.propose(id, term, entries, cx.time, cx.out);
         }
     }
 
     /// Whether a message for a group is a forwarded proposal that must not get into its log. Every member would stop
     /// at an entry that it cannot read, also after a restart. And a leader counts the messages and deliveries that
     /// are in flight, so only it may propose those.
-    pub(crate) fn refuses_forwarded(
+    pub fn refuses_forwarded(
         &self,
         id: GroupId,
         message: &Incoming,
@@ -137,7 +139,7 @@ impl ClusterState {
             return false;
         }
         let data = &message.payload;
-        let is_sound = if id == self.meta.id {
+        let is_sound = if id == cx.meta.id() {
             Op::decode(data).is_ok()
         } else if self.consumers.contains_key(&id) {
             matches!(
@@ -155,15 +157,15 @@ impl ClusterState {
     }
 
     /// Proposes a client's purge or deletion, if the request is one and this server leads the stream's replicas.
-    pub(crate) fn change_stream(
-        &mut self,
+    pub fn change_stream(
+        &self,
         stream: &str,
         call: &Call<'_>,
         request: &Request<'_>,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let Some(id) = cx.engine.hosted(&request.account, stream) else { return false };
-        let Some(group) = self.groups_of.get(&id.into()).copied() else { return false };
+        let Some(replica) = self.of_stream(id) else { return false };
         let requested = || ClientRequest {
             client: request.client.clone(),
             stream: stream.to_owned(),
@@ -187,10 +189,24 @@ impl ClusterState {
             Err(error) => Err(error),
         };
         match op {
-            Ok(op) => self.propose_for_stream(group, id, Some(op), cx),
-            Err(error) => self.refuse(call, request, error, cx),
+            Ok(op) => replica.propose(Some(op), cx),
+            Err(error) => request.refuse(call, error, cx),
         }
         true
+    }
+}
+
+/// Proposes entries to a group, if this server `leads` it.
+pub(super) fn propose_all(
+    id: GroupId,
+    leads: Option<Term>,
+    entries: Vec<Bytes>,
+    cx: &mut ClusterContext<'_>,
+) {
+    if let Some(term) = leads.filter(|_| !entries.is_empty()) {
+        // A refusal means that the leadership has ended. The event for that follows, and drops the proposals in
+        // flight.
+        let _refused = cx.groups.propose(id, term, entries, cx.time, cx.out);
     }
 }
 
@@ -226,4 +242,22 @@ fn delete_of(
         return Err(ErrorKind::StreamMsgDeleteFailed.with(StoreError::Eof));
     }
     Ok(Delete { requested, sequence: read.sequence, no_erase: read.no_erase })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lingering_ends_with_the_first_wait_and_held_back_proposals_return_at_once() {
+        let [a, b, c] = [1, 2, 3].map(|id| AssetId::Consumer(ConsumerId::new(id)));
+        let mut proposers = Proposers::default();
+        proposers.linger(a, Time::ZERO);
+        proposers.linger(b, LINGER / 2);
+        proposers.hold_back(c);
+        assert_eq!(proposers.take(BTreeSet::new(), LINGER / 2), ([c].into(), true));
+        assert_eq!(proposers.deadline(), Some(LINGER));
+        assert_eq!(proposers.take(BTreeSet::new(), LINGER), ([a, b].into(), false));
+        assert_eq!(proposers.deadline(), None);
+    }
 }

@@ -4,8 +4,11 @@
 //! Instead its leader grants credit for the bytes that it has received, while few wait. Each server
 //! pauses its own publishers when they have used their credit (`Host::grant_credit`). Go servers
 //! do not subscribe to the grants.
+//!
+//! Invariant: apart from the trickle, a stream grants no more than it has received.
 
 use crate::raft::Time;
+use crate::shard::ClusterContext;
 use jetstream::shard::StreamId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,10 +26,10 @@ const IDLE_AFTER: Time = Time::from_secs(10);
 
 /// More credit for the publishers of a stream.
 #[derive(Deserialize, Serialize)]
-pub(crate) struct Grant {
-    pub account: String,
-    pub stream: String,
-    pub bytes: u64,
+struct Grant {
+    account: String,
+    stream: String,
+    bytes: u64,
 }
 
 /// The credit that the streams of one shard owe. A stream is here only while it gets large messages.
@@ -52,8 +55,22 @@ impl OwedCredit {
         self.is_due |= owed.bytes >= MIN_GRANT_BYTES;
     }
 
+    /// Lets the publishers of large messages go on, as far as their streams keep up.
+    pub fn grant(&mut self, cx: &mut ClusterContext<'_>) {
+        let backlog = |id| {
+            let stream = cx.engine.stream(id);
+            stream.map_or(0, |stream| stream.queued_bytes() + cx.out.unread_bytes(stream.account()))
+        };
+        for (id, bytes) in self.take_grants(cx.time, backlog) {
+            let Some(stream) = cx.engine.stream(id) else { continue };
+            let (account, stream) = (stream.account().to_owned(), stream.config().name.clone());
+            let grant = serde_json::json!(Grant { account, stream, bytes }).to_string();
+            cx.out.send_system(SUBJECT, grant.as_bytes());
+        }
+    }
+
     /// The streams that grant credit now, with its bytes. `backlog` gives the bytes that wait for one.
-    pub fn take_grants(
+    fn take_grants(
         &mut self,
         now: Time,
         backlog: impl Fn(StreamId) -> u64,
@@ -83,6 +100,14 @@ impl OwedCredit {
     }
 }
 
+/// Passes a [`Grant`] to this server's publishers.
+pub(crate) fn received(payload: &[u8], cx: &mut ClusterContext<'_>) {
+    if let Ok(Grant { account, stream, bytes }) = serde_json::from_slice(payload)
+        && let Some(found) = cx.meta.assignments().stream(&account, &stream)
+    {
+        cx.out.grant_credit(&account, &found.assignment.stream.config, bytes);
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

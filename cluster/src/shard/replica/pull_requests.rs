@@ -8,12 +8,15 @@
 //! ```text
 //! $JSC.PULLS.<peer id of the follower>:  group name · for each request: ' ' reply subject
 //! ```
+//!
+//! Invariant: a request waits no longer than one interval to be shared, however many follow it.
 
 use crate::raft::Time;
 use crate::raft::types::PeerId;
-use crate::shard::{ClusterContext, ClusterState};
+use crate::shard::ClusterContext;
 use bytes::Bytes;
 use jetstream::shard::{GroupId, Outgoing};
+use std::collections::BTreeSet;
 
 /// The subject prefix of these messages.
 pub(crate) const PREFIX: &str = "$JSC.PULLS.";
@@ -27,58 +30,73 @@ pub(crate) fn subject(peer: PeerId) -> String {
     format!("{PREFIX}{peer}")
 }
 
-impl ClusterState {
+/// The consumers whose followers are to be told of new pull requests, and when.
+#[derive(Default)]
+pub(super) struct NewPulls {
+    groups: BTreeSet<GroupId>,
+    due: Time,
+}
+
+impl NewPulls {
     /// Records that a consumer led by this server has received a pull request.
-    pub(crate) fn record_new_requests(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
-        if self.replication.new_requests.is_empty() {
-            self.replication.requests_due = cx.time + INTERVAL;
+    pub fn record(&mut self, id: GroupId, now: Time) {
+        if self.groups.is_empty() {
+            self.due = now + INTERVAL;
         }
-        self.replication.new_requests.insert(id);
+        self.groups.insert(id);
     }
 
-    /// Sends followers the open requests of each consumer that has received new ones.
-    pub(crate) fn share_requests(&mut self, cx: &mut ClusterContext<'_>) {
-        if cx.time < self.replication.requests_due {
-            return;
-        }
-        for id in std::mem::take(&mut self.replication.new_requests) {
-            let replica = self.consumers.get(&id).filter(|replica| replica.delivers);
-            if let Some(entry) = replica.and_then(|replica| cx.engine.consumer(replica.consumer)) {
-                self.send_open_requests(id, &entry.open_requests(), cx);
-            }
-        }
+    pub fn deadline(&self) -> Option<Time> {
+        (!self.groups.is_empty()).then_some(self.due)
     }
 
-    /// Replaces the requests that the followers of a consumer keep. A leader that ends its requests
-    /// itself sends none, so that its successor does not end them again.
-    pub(crate) fn send_open_requests(
-        &self,
-        id: GroupId,
-        replies: &[Bytes],
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Some((replica, raft)) = self.consumers.get(&id).zip(self.groups.raft(id)) else {
-            return;
-        };
-        let mut list = replica.group.clone().into_bytes();
-        for reply in replies.iter().take(MAX_KEPT) {
-            list.push(b' ');
-            list.extend_from_slice(reply);
-        }
-        for peer in raft.members().peers.iter().filter(|peer| **peer != self.own) {
-            let subject = subject(*peer);
-            let message = Outgoing::plain(subject.as_bytes(), &list);
-            cx.out.send(&self.settings.system_account, id.client(), message);
-        }
+    /// Takes the consumers whose lists are to be sent now.
+    pub fn take_due(&mut self, now: Time) -> BTreeSet<GroupId> {
+        if now < self.due { BTreeSet::new() } else { std::mem::take(&mut self.groups) }
+    }
+}
+
+/// Replaces the requests that the followers of a consumer keep. A leader that ends its requests
+/// itself sends none, so that its successor does not end them again.
+pub(crate) fn send(id: GroupId, group: &str, replies: &[Bytes], cx: &mut ClusterContext<'_>) {
+    let Some(raft) = cx.groups.raft(id) else { return };
+    let mut list = group.as_bytes().to_vec();
+    for reply in replies.iter().take(MAX_KEPT) {
+        list.push(b' ');
+        list.extend_from_slice(reply);
+    }
+    for peer in raft.members().peers.iter().filter(|peer| **peer != cx.own) {
+        let subject = subject(*peer);
+        let message = Outgoing::plain(subject.as_bytes(), &list);
+        cx.out.send(&cx.settings.system_account, id.client(), message);
+    }
+}
+
+/// The group's name and the reply subjects in a leader's list.
+pub(super) fn decode(list: &[u8]) -> Option<(&str, Vec<Bytes>)> {
+    let mut parts = list.split(|byte| *byte == b' ');
+    let group = std::str::from_utf8(parts.next()?).ok()?;
+    Some((group, parts.take(MAX_KEPT).map(Bytes::copy_from_slice).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_requests_do_not_postpone_a_list() {
+        let mut pulls = NewPulls::default();
+        pulls.record(GroupId::new(1), Time::ZERO);
+        pulls.record(GroupId::new(2), INTERVAL / 2);
+        assert!(pulls.take_due(INTERVAL / 2).is_empty());
+        assert_eq!((pulls.take_due(INTERVAL).len(), pulls.deadline()), (2, None));
     }
 
-    /// Stores a leader's list of open requests.
-    pub(crate) fn requests_shared(&mut self, list: &[u8]) {
-        let mut parts = list.split(|byte| *byte == b' ');
-        let group = parts.next().and_then(|name| std::str::from_utf8(name).ok());
-        let id = group.and_then(|name| self.replication.consumer_groups.get(name));
-        if let Some(replica) = id.and_then(|id| self.consumers.get_mut(id)) {
-            replica.requests = parts.take(MAX_KEPT).map(Bytes::copy_from_slice).collect();
-        }
+    #[test]
+    fn a_follower_keeps_a_bounded_part_of_a_list() {
+        assert_eq!(decode(b"G a b"), Some(("G", vec!["a".into(), "b".into()])));
+        assert_eq!(decode(b"\xff a"), None);
+        let long = format!("G{}", " r".repeat(MAX_KEPT + 1));
+        assert_eq!(decode(long.as_bytes()).map(|(_, replies)| replies.len()), Some(MAX_KEPT));
     }
 }

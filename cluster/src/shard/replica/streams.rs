@@ -2,223 +2,387 @@
 //!
 //! Each has a RAFT group, which orders its changes. The group's leader serves publishers; every replica applies the
 //! committed entries. Once entries are durable in the stream's own files, a snapshot replaces them in the log.
+//!
+//! Invariant: a replica reaches no other one. It reports itself consistent only while it has
+//! replayed its log and lacks no message. How it applies entries is in [`super::apply`], and how it
+//! fetches messages in [`super::catchup`] and [`super::repair`].
 
 use super::apply::Progress;
+use super::compaction::PendingSnapshot;
+use super::propose::propose_all;
+use super::{Worklists, checks};
+use crate::entries::stream::{StreamOp, encode_all};
 use crate::meta::assignment::StreamAssignment;
-use crate::meta::group::Group;
-use crate::raft::Config;
-use crate::raft::storage::LogOptions;
-use crate::raft::types::{Entry, EntryKind, PeerId, PeerState, Term};
+use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
+use crate::raft::{Raft, State, Time};
+use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
-use crate::shard::groups::job::Opening;
-use crate::shard::{ClusterContext, ClusterState};
-use jetstream::metadata::Metadata;
-use jetstream::shard::{GroupId, Level, StreamEntry, StreamId};
-use std::path::PathBuf;
-use xxhash_rust::xxh64::xxh64;
+use bytes::Bytes;
+use jetstream::config::StorageType;
+use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
+use jetstream::store::limits::Limits;
+use jetstream::stream::{Change, ReplicaStatus, Stream};
+use jetstream::types::StreamState;
+use std::collections::BTreeMap;
 
-/// This server's replica of a stream, keyed by group id.
+/// How long a replica still counts as current: a busy follower is often an entry behind, and a change of leader
+/// takes a moment.
+const CURRENT_FOR: Time = Time::from_millis(750);
+
+/// This server's replica of a stream.
 pub(crate) struct StreamReplica {
+    pub(super) id: GroupId,
     /// The stream's id in the engine.
-    pub stream: StreamId,
-    pub account: String,
-    pub name: String,
+    pub(super) stream: StreamId,
+    pub(super) account: String,
+    pub(super) name: String,
     /// The name of its group.
-    pub group: String,
+    pub(super) group: String,
     /// The subject on which replicas ask the leader for a catch-up.
-    pub sync: String,
-    pub leads: Option<Term>,
-    pub leader: Option<PeerId>,
-    pub progress: Progress,
+    pub(super) sync: String,
+    pub(super) leads: Option<Term>,
+    pub(super) leader: Option<PeerId>,
+    pub(super) progress: Progress,
     /// The error that stopped this replica from applying entries.
-    pub failure: Option<String>,
+    pub(super) failure: Option<String>,
+    snapshot: PendingSnapshot,
 }
 
 impl StreamReplica {
-    /// The stream's name in log messages.
-    pub fn label(&self) -> String {
-        format!("'{} > {}'", self.account, self.name)
-    }
-}
-
-impl ClusterState {
-    /// Opens the group of a stream or consumer; returns the group id.
-    pub(crate) fn open_group(
-        &mut self,
-        group: &Group,
-        labels: &[(&str, &str)],
-        cx: &mut ClusterContext<'_>,
-    ) -> GroupId {
-        let id = cx.engine.next_id(GroupId::new);
-        let mut metadata = Metadata::default();
-        for (key, value) in labels {
-            metadata.insert(key, value);
-        }
-        let members = u32::try_from(group.peers.len()).unwrap_or(u32::MAX);
-        let options = LogOptions {
-            disk: cx.engine.disk().clone(),
-            dir: self.group_dir(&group.name, cx),
-            group: group.name.clone(),
-            storage: group.storage,
-            keys: cx.engine.settings().keys.clone(),
-            metadata,
-            secrets: cx.engine.files().secrets().clone(),
-            bootstrap: Some(PeerState::expecting(members, &group.peers)),
-            was_member: self.meta.is_starting,
-        };
-        let hash = xxh64(group.name.as_bytes(), 0);
-        let mut config = Config::new(self.own, hash, self.random.next());
-        config.parameters = self.settings.raft.clone();
-        config.assigned.clone_from(&group.peers);
-        config.initializing = !self.meta.is_starting;
-        // The preferred peer may have the only copy of the data in its store, and an empty log like everybody else.
-        // After a restart the assignment may be old: wait for that peer only if it still belongs to the group.
-        let can_wait =
-            !self.meta.is_starting || group.preferred.is_some_and(|peer| group.has(peer));
-        config.joining = group.scale_up && group.preferred != Some(self.own) && can_wait;
-        config.has_only_state = group.scale_up && group.preferred == Some(self.own);
-        self.groups.open(id, config, Opening::new(id, options, cx.now));
-        id
-    }
-
-    pub(crate) fn group_dir(&self, group: &str, cx: &ClusterContext<'_>) -> PathBuf {
-        self.logs_dir(cx).join(group)
-    }
-
-    /// Leaves a group, and removes its log.
-    pub(crate) fn close_group(&mut self, id: GroupId, group: &str, cx: &mut ClusterContext<'_>) {
-        let dir = self.group_dir(group, cx);
-        self.groups.leave(id, cx.engine.disk().clone(), dir, cx.out);
-    }
-
-    /// Joins a stream's group.
-    pub(crate) fn join_group(
-        &mut self,
+    pub(super) fn new(
+        id: GroupId,
         stream: StreamId,
         assignment: &StreamAssignment,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let group = &assignment.group;
-        let (account, name) = (assignment.account().to_owned(), assignment.name().to_owned());
-        let labels = [("type", "stream"), ("account", &*account), ("stream", &*name)];
-        let id = self.open_group(group, &labels, cx);
-        self.groups_of.insert(stream.into(), id);
-        let replica = StreamReplica {
+    ) -> StreamReplica {
+        StreamReplica {
+            id,
             stream,
-            account,
-            name,
-            group: group.name.clone(),
+            account: assignment.account().to_owned(),
+            name: assignment.name().to_owned(),
+            group: assignment.group.name.clone(),
             sync: assignment.sync.clone(),
             leads: None,
             leader: None,
             progress: Progress::default(),
             failure: None,
-        };
-        self.stream_replicas.insert(id, replica);
-        self.choose_traffic_account(id, cx);
-    }
-
-    /// Leaves a stream's group and removes its log.
-    pub(crate) fn leave_group(&mut self, stream: StreamId, cx: &mut ClusterContext<'_>) {
-        let Some(group) = self.groups_of.remove(&stream.into()) else { return };
-        self.end_catch_up(group, cx);
-        if let Some(replica) = self.stream_replicas.remove(&group) {
-            cx.out.unsubscribe(
-                &self.settings.system_account,
-                &replica.sync,
-                jetstream::shard::Target::Cluster,
-            );
-            self.close_group(group, &replica.group, cx);
-            self.control.resume_deferred(&replica.account, &replica.name);
+            snapshot: PendingSnapshot::default(),
         }
     }
 
-    /// Updates the assigned peers of a local stream's group.
-    pub(crate) fn follow_group(
-        &mut self,
-        stream: StreamId,
-        assignment: &StreamAssignment,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let (Some(group), time) = (self.groups_of.get(&stream.into()).copied(), cx.time) else {
-            return;
-        };
-        let peers = assignment.group.peers.clone();
-        self.groups.call(group, time, cx.out, |raft, effects| raft.assign(peers, time, effects));
-        self.follow_limits(group, cx);
+    /// The name of its group.
+    pub fn group(&self) -> &str {
+        &self.group
     }
 
-    pub(crate) fn on_stream_event(
+    /// Whether this server leads, and has applied its whole log.
+    pub fn leads(&self) -> bool {
+        self.leads.is_some()
+    }
+
+    /// How far it has applied its log.
+    pub fn progress(&self) -> &Progress {
+        &self.progress
+    }
+
+    /// The error that stopped it from applying entries.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Records that the stream's configuration has changed.
+    pub fn record_update(&mut self) {
+        self.progress.is_updated = true;
+    }
+
+    /// Stops or resumes applying entries, around a sync of the store. Returns whether it was stopped.
+    pub fn set_frozen(&mut self, is_frozen: bool) -> bool {
+        std::mem::replace(&mut self.progress.is_frozen, is_frozen)
+    }
+
+    /// The stream's name in log messages.
+    pub fn label(&self) -> String {
+        format!("'{} > {}'", self.account, self.name)
+    }
+
+    pub(super) fn on_event(
         &mut self,
-        id: GroupId,
-        events: GroupEvent,
+        event: GroupEvent,
+        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        let system = self.settings.system_account.clone();
-        let Some(replica) = self.stream_replicas.get_mut(&id) else { return };
-        let stream = replica.stream;
-        let label = format!("'{} > {}'", replica.account, replica.name);
-        match events {
+        let system = &cx.settings.system_account;
+        let stream = self.stream;
+        match event {
             GroupEvent::Opened(snapshot) => {
                 if let Err(error) = cx.try_with_stream(stream, StreamEntry::replicate_stream) {
-                    return self.fail_replica(id, error.to_string(), cx);
+                    return self.fail(error.to_string(), work, cx);
                 }
-                replica.progress.is_open = true;
-                replica.progress.replayed_through =
-                    self.groups.raft(id).map(|raft| raft.last().index).unwrap_or_default();
+                self.progress.is_open = true;
+                self.progress.replayed_through =
+                    cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();
                 if let Some(snapshot) = snapshot {
-                    self.restore_stream(id, &snapshot.data, cx);
+                    self.restore(&snapshot.data, work, cx);
                 }
-                self.update_replica_status(id, cx);
+                self.update_status(work, cx);
             }
-            GroupEvent::Restore(snapshot) => self.restore_stream(id, &snapshot.data, cx),
+            GroupEvent::Restore(snapshot) => self.restore(&snapshot.data, work, cx),
             GroupEvent::Leads(term) => {
-                (replica.leads, replica.leader) = (Some(term), Some(self.own));
-                replica.progress.elected_at = cx.time;
-                let sync = replica.sync.clone();
-                self.start_leading_stream(id, term, cx);
-                let client = id.client();
-                let target = jetstream::shard::Target::Cluster;
-                cx.out.subscribe(&system, client, &sync, None, target);
-                let text = format!("JetStream cluster new stream leader for {label}");
+                (self.leads, self.leader) = (Some(term), Some(cx.own));
+                self.progress.elected_at = cx.time;
+                self.start_leading(term, work, cx);
+                cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
+                let text = format!("JetStream cluster new stream leader for {}", self.label());
                 cx.out.log(Level::Info, &text);
             }
             GroupEvent::Follows => {
-                if replica.leads.take().is_some()
-                    && let Some(raft) = self.groups.raft(id)
+                if self.leads.take().is_some()
+                    && let Some(raft) = cx.groups.raft(self.id)
                 {
-                    replica.progress.led_through = raft.progress().0;
+                    self.progress.led_through = raft.progress().0;
                 }
-                let sync = replica.sync.clone();
-                cx.out.unsubscribe(&system, &sync, jetstream::shard::Target::Cluster);
+                cx.out.unsubscribe(system, &self.sync, Target::Cluster);
                 cx.with_stream(stream, |it, cx| it.lead_stream(false, cx));
             }
             GroupEvent::Leader(leader) => {
-                replica.leader = leader;
-                if leader.is_some_and(|leader| leader != self.own) {
-                    self.request_catch_up(id, cx);
+                self.leader = leader;
+                if leader.is_some_and(|leader| leader != cx.own) {
+                    self.request_catch_up(work, cx);
                 }
             }
             // The assignment decides whether the replica is removed.
             GroupEvent::Removed => {}
-            GroupEvent::Failed(error) => self.fail_replica(id, error, cx),
+            GroupEvent::Failed(error) => self.fail(error, work, cx),
         }
     }
 
     /// Starts serving publishers. If the store has messages that the log does not account for (the stream was
     /// unreplicated, or restored), a snapshot in the log tells the followers to fetch them.
-    fn start_leading_stream(&mut self, id: GroupId, term: Term, cx: &mut ClusterContext<'_>) {
-        let Some(stream) = self.stream_replicas.get(&id).map(|local| local.stream) else { return };
+    fn start_leading(&mut self, term: Term, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+        let stream = self.stream;
         let with_sources = cx.engine.settings().snapshot_sources;
         let ahead = cx.engine.replica(stream).filter(|replica| replica.is_ahead_of_log());
         if let Some(Ok(state)) = ahead.map(|replica| replica.committed_state(with_sources)) {
             let (entry, time) = (Entry { kind: EntryKind::Snapshot, data: state.into() }, cx.time);
-            self.groups.call(id, time, cx.out, |raft, effects| {
+            cx.groups.call(self.id, time, cx.out, |raft, effects| {
                 // If the leadership has ended already, followers notice the gap before the next message.
                 let _refused = raft.propose(term, [entry], time, effects);
             });
         }
         cx.with_stream(stream, |it, cx| it.lead_stream(true, cx));
-        self.update_replica_status(id, cx);
+        self.update_status(work, cx);
+    }
+
+    /// Returns whether the replica is complete and up to date.
+    pub(super) fn check(
+        &mut self,
+        is_settling: bool,
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let Some(stream) = cx.engine.stream(self.stream) else { return false };
+        // A snapshot replaces the message that did not fit, and may remove others.
+        let error =
+            if self.progress.snapshot.is_some() { stream.write_error() } else { stream.trouble() };
+        if self.progress.retries && error.is_none() {
+            (self.failure, self.progress.retries) = (None, false);
+            let text = format!("JetStream stream {} applies its log again", self.label());
+            cx.out.log(Level::Info, &text);
+        } else if let Some(error) = stream.write_error().filter(|_| self.failure.is_none()) {
+            // A write or a sync in the background has failed.
+            self.store_failed(&error.clone(), work, cx);
+            return false;
+        }
+        if stream.has_review() {
+            work.reviewing.insert(self.id);
+        }
+        if (self.failure.is_some() || self.progress.catch_up.is_some())
+            && let Some(successor) = checks::ready_successor(self.id, false, cx)
+        {
+            cx.groups.step_down(self.id, Some(successor), cx.time, cx.out);
+        }
+        self.repair_if_damaged(work, cx);
+        self.follow_limits(is_settling, work, cx);
+        self.update_status(work, cx);
+        self.progress.current_at.is_some() && self.is_up_to_date(cx)
+    }
+
+    /// Brings the limits in force in line with the configuration, where no client's update does.
+    pub(super) fn follow_limits(
+        &mut self,
+        is_settling: bool,
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(stream) = cx.engine.stream(self.stream) else { return };
+        if self.leads.is_some() {
+            // A new leader may have missed an update that the log has, and must not undo it. Within
+            // three heartbeats it either gets the update or notices that it is behind.
+            let is_settled = self.progress.elected_at + 3 * cx.settings.raft.heartbeat <= cx.time;
+            if is_settled
+                && checks::trusts_assignments(is_settling, cx)
+                && !cx.changes.is_blocked(&self.account, &self.name)
+            {
+                cx.with_stream(self.stream, StreamEntry::propose_limits);
+            }
+            return;
+        }
+        let limits = Limits::of(stream.config());
+        let differs = limits != stream.limits_in_force();
+        if !((differs || self.progress.is_updated)
+            && stream.replica_status().is_current
+            && self.can_apply(cx.engine)
+            && self.is_led_by_reference(cx))
+        {
+            return;
+        }
+        if differs {
+            self.enforce_limits(limits, work, cx);
+        } else {
+            // Its entries carry no rules, so they must not be replayed under the new configuration.
+            self.progress.is_updated = false;
+            self.compact(cx);
+        }
+    }
+
+    /// Whether a group's leader is reachable, and lacks the subscriptions of our servers.
+    fn is_led_by_reference(&self, cx: &ClusterContext<'_>) -> bool {
+        cx.groups.raft(self.id).and_then(Raft::leader_inbox).is_some_and(|(leader, inbox)| {
+            !cx.has_extensions(leader)
+                && cx.out.has_interest(cx.groups.traffic_account(self.id), &inbox.0)
+        })
+    }
+
+    /// Tells a stream replica whether it is consistent, is current, and knows all its consumers.
+    pub(super) fn update_status(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+        let is_up_to_date = self.is_up_to_date(cx);
+        let Some(stream) = cx.engine.stream(self.stream) else { return };
+        let progress = &mut self.progress;
+        if !progress.is_replayed && progress.is_open && progress.is_idle() {
+            progress.is_replayed = cx.groups.raft(self.id).is_some_and(|raft| {
+                let applied = raft.progress().1;
+                // The end of the log may never be committed. But a new leader knows what is
+                // committed only once an entry of its own term is.
+                (applied >= progress.replayed_through && !stream.is_ahead_of_log())
+                    || (is_up_to_date && (self.leads.is_some() || raft.is_of_current_term(applied)))
+            });
+        }
+        let has_applied = |raft: &Raft| raft.progress().1 >= progress.fetched_at;
+        let is_whole = progress.is_replayed
+            && (self.leads.is_some() || cx.groups.raft(self.id).is_none_or(has_applied))
+            && progress.snapshot.is_none()
+            && progress.catch_up.is_none()
+            && stream.lost().is_none();
+        if !is_whole || self.failure.is_some() {
+            progress.current_at = None;
+            work.checks.watch(self.id);
+        } else if is_up_to_date {
+            if progress.current_at.is_none() {
+                progress.whole_since = cx.time;
+            }
+            progress.current_at = progress.current_at.max(Some(cx.time));
+        }
+        let is_current = progress.current_at.is_some_and(|at| cx.time < at + CURRENT_FOR)
+            && !cx.groups.is_isolated_leader(self.id, cx.time);
+        // After a power loss, the part of the store that replay has not compared yet may have holes.
+        let is_consistent =
+            is_whole && (progress.current_at.is_some() || !stream.is_ahead_of_log());
+        let knows_consumers = stream.removes_acknowledged() && work.trusts_assignments && {
+            let assigned = cx.meta.assignments().stream(&self.account, &self.name);
+            let hosted = cx.engine.entry(self.stream).map_or(0, |it| it.consumers().public_count());
+            assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
+                && !cx.changes.is_blocked(&self.account, &self.name)
+        };
+        let is_online = |peer| cx.nodes.is_online(peer);
+        let lacks_space =
+            work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
+        let replica_status =
+            ReplicaStatus { is_consistent, is_current, knows_consumers, lacks_space };
+        let before = stream.replica_status();
+        cx.with_stream(self.stream, |it, cx| it.set_replica_status(replica_status, cx));
+        if (is_consistent && !before.is_consistent) || (is_current && !before.is_current) {
+            cx.changes.resume_deferred(&self.account, &self.name);
+        }
+    }
+
+    /// Whether it leads, or has applied all that its leader has committed.
+    pub(super) fn is_up_to_date(&self, cx: &ClusterContext<'_>) -> bool {
+        cx.groups.raft(self.id).is_some_and(|raft| match raft.state() {
+            State::Leader => self.leads(),
+            _ => raft.leader().is_some() && raft.current(cx.time) && !raft.damaged(),
+        })
+    }
+
+    /// The stream's state, if the replica has applied the entry `applied` and synced the messages that
+    /// it has fetched. Other peers may leave on the strength of it.
+    pub fn complete_state(
+        &self,
+        applied: Index,
+        cx: &mut ClusterContext<'_>,
+    ) -> Option<StreamState> {
+        let is_complete = self.failure.is_none()
+            && self.progress.current_at.is_some()
+            && cx.with_stream(self.stream, |it, cx| it.sync_through(self.progress.fetched, cx))?
+            && cx.groups.raft(self.id)?.progress().1 >= applied;
+        cx.engine.stream(self.stream).filter(|_| is_complete).map(Stream::state)
+    }
+
+    /// Proposes all changes that the stream has gathered, and then `last`.
+    pub(super) fn propose(&self, last: Option<StreamOp>, cx: &mut ClusterContext<'_>) {
+        let changes =
+            cx.engine.replica(self.stream).map(Stream::take_proposals).unwrap_or_default();
+        let is_message =
+            |change: &&Change| matches!(change, Change::Message(_) | Change::Batched(..));
+        let messages = changes.iter().filter(is_message).count();
+        let ops = changes.into_iter().map(|change| StreamOp::of(change, &self.name));
+        let Ok(entries) = encode_all(ops.chain(last)) else {
+            // The stream counts them as in flight until it stops leading.
+            return cx.groups.step_down(self.id, None, cx.time, cx.out);
+        };
+        // The routes count what goes through the stream's own account.
+        if messages > 0 && cx.groups.traffic_account(self.id) == cx.settings.system_account {
+            let followers = cx.groups.peers(self.id).len().saturating_sub(1);
+            let bytes: usize = entries.iter().map(Bytes::len).sum();
+            cx.out.count_replicated(&self.account, messages * followers, bytes * followers);
+        }
+        propose_all(self.id, self.leads, entries, cx);
+    }
+
+    /// Takes a snapshot if the log is long.
+    pub(super) fn compact_if_long(&mut self, cx: &mut ClusterContext<'_>) {
+        let stream = cx.engine.stream(self.stream);
+        let in_memory = stream.is_some_and(|stream| stream.config().storage == StorageType::Memory);
+        let entries = cx.groups.compactable(self.id).map(|(_, entries)| entries);
+        if cx.settings.compaction.is_stream_log_long(entries, self.progress.bytes, in_memory) {
+            self.compact(cx);
+        }
+    }
+
+    /// Takes a snapshot, if the log has entries and all of them are applied.
+    pub(super) fn compact(&mut self, cx: &mut ClusterContext<'_>) {
+        let Some((index, _)) = cx.groups.compactable(self.id) else { return };
+        if self.snapshot.is_waiting()
+            || !self.can_apply(cx.engine)
+            || !cx.engine.stream(self.stream).is_some_and(|stream| stream.matches_log())
+        {
+            return;
+        }
+        self.progress.bytes = 0;
+        match cx.try_with_stream(self.stream, |it, cx| it.mark_stream(self.id, cx)) {
+            Ok(state) => self.snapshot.begin(index, state.into()),
+            Err(error) => {
+                let text = format!("Failed to take a snapshot of stream {}: {error}", self.label());
+                cx.out.log(Level::Warn, &text);
+            }
+        }
+    }
+
+    /// Installs the snapshot, if the sync of the store has succeeded.
+    pub fn end_snapshot(&mut self, is_synced: bool, cx: &mut ClusterContext<'_>) {
+        if let Some((index, state)) = self.snapshot.end(is_synced) {
+            cx.groups.install_snapshot(self.id, index, state, cx.time, cx.out);
+        }
     }
 }
+
+/// The replicas of a shard, by group.
+pub(super) type StreamReplicas = BTreeMap<GroupId, StreamReplica>;

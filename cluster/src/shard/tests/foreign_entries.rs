@@ -267,7 +267,7 @@ fn an_assignment_that_would_be_offline_is_not_proposed() {
     config.metadata.insert(REQUIRED_LEVEL, "99");
     stream.stream = Proposed::new(config);
     let leader = servers.meta_leader().expect("a leader");
-    servers.inside(leader, "", |cluster, cx| cluster.propose(Op::UpdateStream(stream), cx));
+    servers.inside(leader, "", |_, cx| cx.propose(Op::UpdateStream(stream)));
     servers.seconds(1);
     assert_eq!(servers.assignment("S").stream.unsupported(), None);
 }

@@ -5,7 +5,7 @@ use super::script::{error_code, merged};
 use super::test_cluster::TestCluster;
 use crate::meta::group::Group;
 use crate::meta::nodes::peer_id;
-use crate::shard::ClusterState;
+use crate::shard::Cluster;
 use crate::shard::control::asset;
 use jetstream::disk::Disk;
 use jetstream::shard::GroupId;
@@ -122,18 +122,20 @@ impl TestCluster {
         let (member, (stream, consumer)) =
             (&self.shards(server)[self.shard_of(server, name)], names(name));
         let cluster = member.cluster.as_deref()?;
-        let of_asset = || cluster.group_of(&asset("A", stream, consumer), member.engine());
-        if name.is_empty() { Some(cluster.meta.id) } else { of_asset() }
+        let of_asset = || {
+            cluster.state.assets.replicas().group_of(&asset("A", stream, consumer), member.engine())
+        };
+        if name.is_empty() { Some(cluster.services.meta.id()) } else { of_asset() }
     }
 
     /// Waits until a reachable server leads an asset.
     pub fn leading(&mut self, name: &str) -> usize {
         let (stream, consumer) = names(name);
         let leads = |servers: &TestCluster, server| match name {
-            "" => servers.meta_of(server).meta.leads.is_some(),
+            "" => servers.meta_of(server).meta.leads(),
             _ => servers.shards(server).iter().any(|member| {
-                let leads = |cluster: &ClusterState| {
-                    cluster.leads_asset(&asset("A", stream, consumer), member.engine())
+                let leads = |cluster: &Cluster| {
+                    cluster.state.assets.leads_asset(&asset("A", stream, consumer), member.engine())
                 };
                 member.cluster.as_deref().is_some_and(leads)
             }),
@@ -195,7 +197,7 @@ impl TestCluster {
                 .cluster
                 .as_ref()
                 .expect("a cluster");
-            let log = shard.groups.log(cluster.group_id(leader, name).expect("a group"));
+            let log = shard.services.groups.log(cluster.group_id(leader, name).expect("a group"));
             log.map(|log| (log.state().first_seq, log.state().last_seq)).expect("a log")
         };
         let (last, filler) = (first(self).1, "x".repeat(60_000));

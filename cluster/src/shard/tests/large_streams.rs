@@ -371,10 +371,14 @@ fn a_lame_duck_hands_its_groups_over_in_parts() {
     cluster.shorten_turns();
     let led = |cluster: &TestCluster, server| {
         let clusters = cluster.shards(server).iter().filter_map(|shard| shard.cluster.as_deref());
-        let rafts = clusters.flat_map(|it| it.consumers.keys().map(move |id| (it, *id)));
-        rafts
-            .filter(|(it, id)| it.groups.raft(*id).and_then(|raft| raft.leader()) == Some(it.own))
-            .count()
+        let led = clusters.map(|it| {
+            let (replicas, services) = (it.state.assets.replicas(), &it.services);
+            let leader = |id| services.groups.raft(id).and_then(|raft| raft.leader());
+            let consumers =
+                replicas.groups().into_iter().filter(|id| replicas.consumer(*id).is_some());
+            consumers.filter(|id| leader(*id) == Some(services.own)).count()
+        });
+        led.sum::<usize>()
     };
     let duck = (0..3).max_by_key(|server| led(&cluster, *server)).expect("a server");
     let before = led(&cluster, duck);
@@ -442,8 +446,8 @@ fn no_message_of_a_group_overtakes_its_large_entry() {
     servers.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
     servers.run_for(Duration::from_millis(10));
     servers.inside(leader, "S", |cluster, cx| {
-        let id = *cluster.stream_replicas.keys().next().expect("the stream's group");
-        cluster.groups.step_down(id, None, cx.time, cx.out);
+        let id = *cluster.assets.replicas().groups().first().expect("the stream's group");
+        cx.groups.step_down(id, None, cx.time, cx.out);
     });
     servers.run_for(Duration::from_millis(10));
     assert_eq!(servers.take(entries).len(), 0);
@@ -487,7 +491,7 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
                 .running(leader)
                 .cluster
                 .as_ref()
-                .is_some_and(|it| !it.replication.served.is_empty())
+                .is_some_and(|it| it.services.shards.shared().catch_ups.get() > 0)
         });
         cluster.shorten_turns();
         cluster.run_round();

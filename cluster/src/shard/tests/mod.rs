@@ -9,6 +9,7 @@ mod disk_jobs;
 mod entries;
 mod extensions;
 mod features;
+pub(super) mod fixtures;
 mod foreign_entries;
 mod full_disks;
 mod garbage;

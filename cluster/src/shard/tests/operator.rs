@@ -198,9 +198,12 @@ impl TestCluster {
             let member = &self.shards(*server)[self.holder(*server, stream)];
             member.cluster.as_deref().is_some_and(|cluster| {
                 let raft = cluster
+                    .state
+                    .assets
+                    .replicas()
                     .group_of(&asset, member.engine())
-                    .and_then(|id| cluster.groups.raft(id));
-                raft.is_some_and(|raft| raft.leader() == Some(cluster.own))
+                    .and_then(|id| cluster.services.groups.raft(id));
+                raft.is_some_and(|raft| raft.leader() == Some(cluster.services.own))
             })
         })
     }

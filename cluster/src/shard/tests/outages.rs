@@ -643,7 +643,9 @@ fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_a
         servers.fill(0..1);
         let observe = |servers: &mut TestCluster, delay| {
             for n in 0..3 {
-                servers.inside(n, "S", |cluster, cx| cluster.observe_account("A", delay, cx));
+                servers.inside(n, "S", |cluster, cx| {
+                    cluster.leadership.observe_account("A", delay, &mut cluster.assets, cx)
+                });
             }
         };
         let leads = |servers: &TestCluster| {
@@ -678,7 +680,12 @@ fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
     servers.add_consumer(json!({}));
     let cut = servers.leader("S.c");
     servers.inside(cut, "S", |cluster, cx| {
-        cluster.observe_account("A", Some(Duration::from_secs(5)), cx)
+        cluster.leadership.observe_account(
+            "A",
+            Some(Duration::from_secs(5)),
+            &mut cluster.assets,
+            cx,
+        )
     });
     servers.seconds(4);
     assert_eq!(servers.leader("S.c"), cut);
@@ -688,7 +695,9 @@ fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
         assert_ne!(servers.leader("S.c"), cut);
         servers.step_down("S.c");
     }
-    servers.inside(cut, "S", |cluster, cx| cluster.observe_account("A", None, cx));
+    servers.inside(cut, "S", |cluster, cx| {
+        cluster.leadership.observe_account("A", None, &mut cluster.assets, cx)
+    });
     servers.settled("S.c");
     servers.make_leader("S.c", cut);
 }

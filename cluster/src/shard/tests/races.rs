@@ -119,7 +119,8 @@ fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_neve
         servers.seconds(2);
         for server in 0..3 {
             let id = servers.group_id(server, "S").expect("a group");
-            servers.inside(server, "S", |cluster, cx| cluster.compact(id, cx));
+            servers
+                .inside(server, "S", |cluster, cx| cluster.assets.replicas_mut().compact(id, cx));
         }
         servers.seconds(1);
         for server in 0..3 {

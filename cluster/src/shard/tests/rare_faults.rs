@@ -125,7 +125,7 @@ fn two_clusters_of_one_name_stay_apart_when_a_route_joins_them() {
             assert_eq!(cluster.ask(server, name, "after").expect("an answer")["seq"], 2);
             assert_eq!(cluster.content(name), ["before", "after"]);
         }
-        assert!((0..6).all(|server| cluster.cluster_of(server).meta_members().len() == 3));
+        assert!((0..6).all(|server| cluster.cluster_of(server).shards.view().members.len() == 3));
     }
 }
 
@@ -142,7 +142,7 @@ fn a_member_follows_a_leader_that_has_joined_in_its_absence() {
     cluster.hand_over("", new);
     cluster.start(away);
     cluster.converge();
-    assert_eq!(cluster.cluster_of(away).meta_members().len(), 4);
+    assert_eq!(cluster.cluster_of(away).shards.view().members.len(), 4);
 }
 
 /// The meta log's directory could not be created, and that counted as a lasting error (seed 5360).

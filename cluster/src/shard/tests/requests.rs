@@ -343,11 +343,10 @@ fn deleted_assets_leave_no_group_log_subscription_or_reservation() {
     let mut servers = TestCluster::new(3);
     let traces = |servers: &TestCluster| {
         let of = |server| {
-            let (member, cluster) = (servers.running(server), servers.cluster_of(server));
+            let (member, cluster) = (servers.running(server), servers.replicas_of(server));
             let reserved =
                 member.engine().usage().reserved.get(jetstream::config::StorageType::File);
-            let groups =
-                cluster.groups_of.len() + cluster.stream_replicas.len() + cluster.consumers.len();
+            let groups = cluster.count() + cluster.groups().len();
             (
                 servers.subjects_of(server, true),
                 servers.subjects_of(server, false),

@@ -212,10 +212,7 @@ fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
         }
         cluster.converge();
         assert_eq!((cluster.peers("S"), cluster.peers("S.c")), (vec![survivor], vec![survivor]));
-        assert_eq!(
-            cluster.meta_of(survivor).meta_members().len(),
-            if removes_servers { 3 } else { 5 }
-        );
+        assert_eq!(cluster.meta_members(survivor).len(), if removes_servers { 3 } else { 5 });
         cluster.fill(10..11);
         assert_eq!(cluster.consume("c", 10), numbers(4..11));
     }

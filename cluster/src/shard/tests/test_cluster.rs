@@ -654,12 +654,22 @@ impl TestCluster {
     /// Whether the server delivers for a consumer.
     pub fn leads_consumer(&self, server: usize) -> bool {
         let mut shards = self.members[server].iter().flat_map(|member| &member.cluster);
-        shards.any(|c| c.consumers.values().any(|replica| replica.leads.is_some()))
+        shards.any(|it| {
+            let replicas = it.state.assets.replicas();
+            replicas
+                .groups()
+                .into_iter()
+                .filter_map(|id| replicas.consumer(id))
+                .any(|it| it.leads())
+        })
     }
 
     pub fn meta_leader(&self) -> Option<usize> {
         let leads = |shards: &[ServerShard]| {
-            shards.first().and_then(ServerShard::meta_shard).is_some_and(|c| c.meta.leads.is_some())
+            shards
+                .first()
+                .and_then(ServerShard::meta_shard)
+                .is_some_and(|c| c.services.meta.leads())
         };
         let mut leaders = (0..self.members.len()).filter(|at| leads(&self.members[*at]));
         leaders.find(|at| !self.router.cut_off.contains(at))

@@ -2,9 +2,10 @@
 //! lame duck mode, and a look at subscriptions.
 
 use super::{ACCOUNT, SYSTEM, TestCluster, To};
-use crate::raft::types::{Entry, EntryKind};
+use crate::raft::types::{Entry, EntryKind, PeerId};
 use crate::raft::{Effects, Raft, Time};
-use crate::shard::ClusterState;
+use crate::shard::Services;
+use crate::shard::replica::Replicas;
 use bytes::Bytes;
 use jetstream::shard::{AccountSpec, Tiers};
 use serde_json::Value;
@@ -12,13 +13,24 @@ use std::time::Duration;
 
 impl TestCluster {
     /// The cluster's side of a running server's meta shard.
-    pub(in crate::shard::tests) fn meta_of(&self, server: usize) -> &ClusterState {
-        self.meta_shard(server).meta_shard().expect("a server of a cluster")
+    pub(in crate::shard::tests) fn meta_of(&self, server: usize) -> &Services {
+        &self.meta_shard(server).meta_shard().expect("a server of a cluster").services
     }
 
     /// The same for the shard of the stream `S`.
-    pub(in crate::shard::tests) fn cluster_of(&self, server: usize) -> &ClusterState {
-        self.running(server).cluster.as_deref().expect("a server of a cluster")
+    pub(in crate::shard::tests) fn cluster_of(&self, server: usize) -> &Services {
+        &self.running(server).cluster.as_deref().expect("a server of a cluster").services
+    }
+
+    /// The replicas on that shard.
+    pub(in crate::shard::tests) fn replicas_of(&self, server: usize) -> &Replicas {
+        self.running(server).cluster.as_deref().expect("a cluster").state.assets.replicas()
+    }
+
+    /// The members of the meta group, as a server's meta shard knows them.
+    pub fn meta_members(&self, server: usize) -> &[PeerId] {
+        let Services { shards, meta, groups, .. } = self.meta_of(server);
+        shards.meta_members(meta, groups)
     }
 
     /// The replies that a request of the system account to the API gets within a second.
@@ -93,9 +105,9 @@ impl TestCluster {
     pub fn with_leader(&mut self, asset: &str, call: impl FnOnce(&mut Raft, Time, &mut Effects)) {
         let server = self.leading(asset);
         let id = self.group_id(server, asset).expect("a group");
-        self.inside(server, asset, |cluster, cx| {
+        self.inside(server, asset, |_, cx| {
             let time = cx.time;
-            cluster.groups.call(id, time, cx.out, |raft, effects| call(raft, time, effects));
+            cx.groups.call(id, time, cx.out, |raft, effects| call(raft, time, effects));
         });
         self.run_for(Duration::from_millis(10));
     }

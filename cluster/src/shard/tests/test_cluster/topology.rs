@@ -183,7 +183,7 @@ impl TestCluster {
         for server in 0..self.servers() {
             self.drive_all(server, |member, now, out| {
                 let (cluster, mut cx) = member.split(now, out).expect("it is clustered");
-                cluster.snapshot_meta(&mut cx);
+
                 cluster.compact_all(&mut cx);
             });
         }
@@ -217,10 +217,10 @@ impl TestCluster {
             let (stream, consumer) =
                 asset.split_once('.').map_or((asset, None), |(s, c)| (s, Some(c)));
             let asset = crate::shard::control::asset(ACCOUNT, stream, consumer);
-            let id = cluster.group_of(&asset, cx.engine).unwrap_or(cluster.meta.id);
-            let term = cluster.groups.raft(id).expect("a group").hard_state().term;
+            let id = cluster.assets.replicas().group_of(&asset, cx.engine).unwrap_or(cx.meta.id());
+            let term = cx.groups.raft(id).expect("a group").hard_state().term;
             let entries = vec![Bytes::copy_from_slice(entry)];
-            cluster.groups.propose(id, term, entries, cx.time, cx.out).expect("it leads");
+            cx.groups.propose(id, term, entries, cx.time, cx.out).expect("it leads");
         });
     }
 

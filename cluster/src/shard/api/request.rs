@@ -1,0 +1,211 @@
+//! A request to the API, and the ways to reply to it.
+//!
+//! Invariant: every response that is sent here is also counted and audited.
+
+use crate::meta::assignment::Requester;
+use crate::meta::convergence::Asset;
+use crate::meta::op::Op;
+use crate::shard::ClusterContext;
+use jetstream::api::command::{self, Admission, Body, Command};
+use jetstream::api::decode::{Object, looks_like_json};
+use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::api::responses::{Response, Success};
+use jetstream::api::subjects::Call;
+use jetstream::headers;
+use jetstream::shard::{CompletedRequest, Incoming, Level, Requester as Sender, Target};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// A request from a client of this server or of another one.
+pub(crate) struct Request<'a> {
+    /// The account whose streams the request addresses.
+    pub account: String,
+    pub subject: &'a str,
+    pub message: &'a Incoming,
+    pub client: Requester,
+    /// The header `Nats-Request-Info`, from which `client` was read.
+    pub info: Value,
+}
+
+/// The client of a request, as the header `Nats-Request-Info` describes it.
+pub(crate) struct RequestInfo<'a>(pub &'a Value);
+
+impl Sender for RequestInfo<'_> {
+    fn info(&self) -> Value {
+        let mut info = self.0.clone();
+        if let Some(members) = info.as_object_mut() {
+            members.remove("jwt");
+            members.remove("alts");
+        }
+        info
+    }
+}
+
+impl<'a> Request<'a> {
+    pub fn new(message: &'a Incoming, info: Value) -> Option<Request<'a>> {
+        let subject = std::str::from_utf8(&message.subject).ok()?;
+        let client = Requester::decode(info.to_string().as_bytes()).ok()?;
+        Some(Request { account: client.owner().to_owned(), subject, message, client, info })
+    }
+
+    /// The reply subject, as assignments carry it.
+    pub fn reply(&self) -> String {
+        String::from_utf8_lossy(&self.message.reply).into_owned()
+    }
+
+    /// Decodes and checks the request, as a single server does.
+    pub fn parse(&self, call: &Call<'_>, cx: &mut ClusterContext<'_>) -> Result<Command, ApiError> {
+        let (header, admission) = (&self.message.header, self.admission(cx));
+        self.with_body(cx, |body| command::parse(call, self.subject, header, body, admission))
+    }
+
+    fn admission(&self, cx: &ClusterContext<'_>) -> Admission {
+        Admission { is_enabled: cx.engine.accounts().is_enabled(&self.account), is_clustered: true }
+    }
+
+    fn with_body<T>(
+        &self,
+        cx: &mut ClusterContext<'_>,
+        read: impl FnOnce(&mut Body<'_>) -> T,
+    ) -> T {
+        let mut body = Body::new(&self.message.payload, cx.engine.settings().strict);
+        let value = read(&mut body);
+        if let Some(warning) = body.warning(&self.account, self.subject) {
+            cx.out.log(Level::Warn, &warning);
+        }
+        value
+    }
+
+    /// Decodes the body of an administration request, which only a cluster has.
+    pub fn read<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<T, ApiError> {
+        self.with_body(cx, |body| body.read(shape))
+    }
+
+    /// Decodes a body that may be missing.
+    pub fn read_optional<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<T, ApiError> {
+        if looks_like_json(&self.message.payload) { self.read(shape, cx) } else { Ok(T::default()) }
+    }
+
+    /// Decodes a body that must be there.
+    pub fn read_required<T: DeserializeOwned + Default>(
+        &self,
+        shape: &'static Object,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<T, ApiError> {
+        if self.message.payload.trim_ascii().is_empty() {
+            return Err(ErrorKind::BadRequest.into());
+        }
+        self.read(shape, cx)
+    }
+
+    /// Answers a request with an error.
+    pub fn refuse(&self, call: &Call<'_>, error: ApiError, cx: &mut ClusterContext<'_>) {
+        self.send_and_record(&command::error_response(call, call.response_type(), error), true, cx);
+    }
+
+    /// Answers a request with `success` or an error.
+    pub fn reply_success(
+        &self,
+        call: &Call<'_>,
+        outcome: Result<(), ApiError>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let body = Success { success: outcome.is_ok() };
+        self.respond(call.response_type(), outcome.err(), body, cx);
+    }
+
+    /// Sends a response of that type, counts it and publishes its audit advisory.
+    pub fn respond(
+        &self,
+        kind: String,
+        error: Option<ApiError>,
+        body: impl Serialize,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let is_error = error.is_some();
+        self.send_and_record(&Response { kind, error, body }.to_json(), is_error, cx);
+    }
+
+    fn send_and_record(&self, json: &[u8], is_error: bool, cx: &mut ClusterContext<'_>) {
+        cx.send_response(&self.message.reply, json);
+        let replied = CompletedRequest {
+            account: &self.account,
+            subject: self.subject,
+            request: &self.message.payload,
+            response: json,
+            is_error,
+            requester: &RequestInfo(&self.info),
+        };
+        cx.engine_context().record_response(&replied);
+    }
+
+    /// Answers as the meta leader, if no server can answer for an asset.
+    pub fn refuse_unavailable(&self, asset: &Asset, call: &Call<'_>, cx: &mut ClusterContext<'_>) {
+        self.refuse_as_meta_leader(call, cx.meta.check_available(asset, cx.nodes), cx);
+    }
+
+    /// Sends the error of a verdict on an asset, or an earlier one of the request itself.
+    pub fn refuse_as_meta_leader(
+        &self,
+        call: &Call<'_>,
+        verdict: Result<(), ApiError>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if let Err(error) = self.admission(cx).check(&self.message.header).and(verdict) {
+            // A successor may have created the asset, or reach its servers.
+            let is_isolated = cx.groups.is_isolated_leader(cx.meta.id(), cx.time);
+            let error = if is_isolated { ErrorKind::ClusterNotAvail.into() } else { error };
+            self.refuse(call, error, cx);
+        }
+    }
+
+    /// Lets the local engine answer.
+    pub fn pass_on(&self, cx: &mut ClusterContext<'_>) {
+        let (message, sender) = (self.message.clone(), RequestInfo(&self.info));
+        cx.engine.received(Target::Api, &self.account, message, &sender, cx.now, cx.out);
+    }
+}
+
+/// The header in which the client's server says who is asking.
+pub(super) fn request_info(message: &Incoming) -> Option<Value> {
+    serde_json::from_slice(headers::value(&message.header, headers::REQUEST_INFO)?).ok()
+}
+
+/// Counts the response to a request that went through a log, and publishes its audit advisory. The log does not
+/// carry the request's body.
+pub(crate) fn audit_logged(
+    client: &Requester,
+    subject: &str,
+    response: &[u8],
+    is_error: bool,
+    cx: &mut ClusterContext<'_>,
+) {
+    let info = serde_json::from_slice(&client.encode_whole()).unwrap_or_default();
+    let (account, requester) = (client.owner(), &RequestInfo(&info));
+    let replied =
+        CompletedRequest { account, subject, request: b"", response, is_error, requester };
+    cx.engine_context().record_response(&replied);
+}
+
+/// Audits the deletion of a stream or consumer that a client has asked for, once the meta group has committed it.
+pub(crate) fn audit_deletion(op: &Op, cx: &mut ClusterContext<'_>) {
+    let (client, subject) = match op {
+        Op::RemoveStream(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),
+        Op::RemoveConsumer(gone) if !gone.reply.is_empty() => (&gone.client, &gone.subject),
+        _ => return,
+    };
+    if let Some(call) = Call::parse(subject) {
+        let response =
+            Response { kind: call.response_type(), error: None, body: Success { success: true } };
+        audit_logged(client, subject, &response.to_json(), false, cx);
+    }
+}

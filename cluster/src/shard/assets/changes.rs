@@ -1,0 +1,184 @@
+//! The changes of assignments that this shard has not carried out yet.
+//!
+//! Invariant: the changes of one stream leave the queue in their order. A stream that must wait
+//! holds up no other.
+
+use crate::meta::Change;
+use crate::meta::convergence::Asset;
+use crate::raft::Time;
+use crate::shard::control::asset;
+use jetstream::shard::StreamId;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Where a change comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// Committed while this server was running.
+    Log,
+    /// Committed earlier, and confirmed by a meta leader.
+    Recovery,
+    /// Read from this server's last snapshot and possibly stale: the change may only open assets that are stored.
+    Unconfirmed,
+}
+
+/// Changes that wait behind the first one, which cannot be carried out yet.
+struct Blocked {
+    since: Time,
+    changes: VecDeque<(Change, Origin)>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct ChangeQueue {
+    queued: VecDeque<(Change, Origin)>,
+    /// The change that is being carried out needs more turns, and is to be repeated.
+    is_unfinished: bool,
+    /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait for.
+    reopening: VecDeque<(StreamId, VecDeque<Change>)>,
+    /// By stream.
+    blocked: BTreeMap<Asset, Blocked>,
+    /// By stream and name: the latest change of each consumer that waits for the stream's replica.
+    /// These block no other change, because that may be the one that restores the stream's quorum.
+    deferred: BTreeMap<Asset, BTreeMap<String, (Change, Origin)>>,
+}
+
+impl ChangeQueue {
+    pub fn extend(&mut self, changes: Vec<Change>, origin: Origin) {
+        self.queued.extend(changes.into_iter().map(|change| (change, origin)));
+    }
+
+    pub fn has_queued(&self) -> bool {
+        !self.queued.is_empty() || !self.reopening.is_empty()
+    }
+
+    /// Takes the next change.
+    pub fn pop(&mut self) -> Option<(Change, Origin)> {
+        self.is_unfinished = false;
+        self.queued.pop_front()
+    }
+
+    /// Records that the change that was taken last needs more turns.
+    pub fn repeat(&mut self) {
+        self.is_unfinished = true;
+    }
+
+    /// Whether [`ChangeQueue::repeat`] was called for it.
+    pub fn is_unfinished(&self) -> bool {
+        self.is_unfinished
+    }
+
+    pub fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+
+    /// Whether changes of a stream or of its consumers wait.
+    pub fn is_blocked(&self, account: &str, stream: &str) -> bool {
+        self.has_blocked() && self.blocked.contains_key(&asset(account, stream, None))
+    }
+
+    /// Lets a change wait, behind those of its stream that wait already.
+    pub fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
+        let new = || Blocked { since: now, changes: VecDeque::new() };
+        self.blocked.entry(stream).or_insert_with(new).changes.push_back((change, origin));
+    }
+
+    /// The streams whose changes wait.
+    pub fn blocked_streams(&self) -> Vec<Asset> {
+        self.blocked.keys().cloned().collect()
+    }
+
+    /// The change that the others of a stream wait behind, and since when.
+    pub fn first_blocked(&self, stream: &Asset) -> Option<(Change, Time)> {
+        let blocked = self.blocked.get(stream)?;
+        Some((blocked.changes.front()?.0.clone(), blocked.since))
+    }
+
+    /// Puts the waiting changes of a stream back in front of the queue.
+    pub fn unblock(&mut self, stream: &Asset) {
+        let changes = self.blocked.remove(stream).into_iter().flat_map(|blocked| blocked.changes);
+        changes.rev().for_each(|change| self.queued.push_front(change));
+    }
+
+    /// Sets the change of a consumer aside until its stream's replica can be read.
+    pub fn defer(&mut self, stream: Asset, consumer: &str, change: Change, origin: Origin) {
+        self.deferred.entry(stream).or_default().insert(consumer.to_owned(), (change, origin));
+    }
+
+    /// Drops such a change. Returns whether there was one.
+    pub fn drop_deferred(&mut self, stream: &Asset, consumer: &str) -> bool {
+        self.deferred.get_mut(stream).and_then(|it| it.remove(consumer)).is_some()
+    }
+
+    /// Puts the deferred changes of a stream's consumers before all later ones.
+    pub fn resume_deferred(&mut self, account: &str, stream: &str) {
+        let stream = asset(account, stream, None);
+        let Some(deferred) = self.deferred.remove(&stream) else { return };
+        let blocked = self.blocked.get_mut(&stream).map(|blocked| &mut blocked.changes);
+        let queue = blocked.unwrap_or(&mut self.queued);
+        deferred.into_values().for_each(|change| queue.push_front(change));
+    }
+
+    /// Queues the consumers that an unreplicated stream must open before it starts.
+    pub fn push_reopening(&mut self, stream: StreamId, consumers: VecDeque<Change>) {
+        self.reopening.push_back((stream, consumers));
+    }
+
+    pub fn pop_reopening(&mut self) -> Option<(StreamId, VecDeque<Change>)> {
+        self.reopening.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::{ms, stream};
+
+    /// A change that carries `mark` as its reply subject.
+    fn change(name: &str, mark: &str) -> Change {
+        Change::NoStream(stream(name).into(), mark.to_owned())
+    }
+
+    fn drain(queue: &mut ChangeQueue) -> String {
+        let mark = |(change, _)| match change {
+            Change::NoStream(_, mark) => mark,
+            _ => unreachable!(),
+        };
+        std::iter::from_fn(|| queue.pop()).map(mark).collect()
+    }
+
+    #[test]
+    fn blocked_changes_return_in_their_order_ahead_of_later_ones() {
+        let (mut queue, s) = (ChangeQueue::default(), asset("A", "S", None));
+        queue.block(s.clone(), change("S", "a"), Origin::Log, ms(1));
+        queue.block(s.clone(), change("S", "b"), Origin::Log, ms(2));
+        assert!(queue.is_blocked("A", "S") && !queue.is_blocked("A", "T") && !queue.has_queued());
+        assert_eq!(queue.first_blocked(&s), Some((change("S", "a"), ms(1))));
+        queue.extend(vec![change("S", "c")], Origin::Log);
+        queue.unblock(&s);
+        assert_eq!((drain(&mut queue).as_str(), queue.has_blocked()), ("abc", false));
+    }
+
+    #[test]
+    fn only_the_latest_deferred_change_returns_and_waits_with_its_stream() {
+        let (mut queue, s) = (ChangeQueue::default(), asset("A", "S", None));
+        queue.defer(s.clone(), "c", change("S", "a"), Origin::Log);
+        queue.defer(s.clone(), "c", change("S", "b"), Origin::Log);
+        queue.defer(s.clone(), "d", change("S", "x"), Origin::Log);
+        assert!(queue.drop_deferred(&s, "d") && !queue.drop_deferred(&s, "d"));
+        queue.block(s.clone(), change("S", "c"), Origin::Log, ms(0));
+        queue.resume_deferred("A", "S");
+        assert!(!queue.has_queued());
+        queue.unblock(&s);
+        assert_eq!(drain(&mut queue), "bc");
+    }
+
+    #[test]
+    fn a_request_to_repeat_counts_for_one_change() {
+        let mut queue = ChangeQueue::default();
+        queue.extend(vec![change("S", "a")], Origin::Log);
+        queue.repeat();
+        assert!(queue.is_unfinished());
+        queue.pop();
+        assert!(!queue.is_unfinished());
+    }
+}

@@ -1,0 +1,116 @@
+//! The assignments that this shard could not carry out. `/healthz` shows them; the meta leader's
+//! side is [`crate::shard::meta::results`].
+//!
+//! Invariant: a failure stays until its assignment is tried again or removed, and the waits between
+//! tries grow while any is left.
+
+use super::replies::Reply;
+use crate::meta::convergence::Asset;
+use crate::raft::Time;
+use crate::shard::ClusterContext;
+use crate::shard::control::asset;
+use jetstream::api::error::ApiError;
+use jetstream::shard::{Announcement, Level};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How soon assignments that have failed are tried again, at first and at least. The disk may have been full.
+const FAILURE_RETRY: (Time, Time) = (Time::from_secs(2), Time::from_secs(300));
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Failures {
+    reasons: BTreeMap<Asset, String>,
+    /// When they are tried next, and how long that wait is.
+    retry: Option<(Time, Time)>,
+}
+
+impl Failures {
+    /// Why an assignment could not be carried out.
+    pub fn get(&self, asset: &Asset) -> Option<&str> {
+        self.reasons.get(asset).map(String::as_str)
+    }
+
+    pub fn record(&mut self, asset: Asset, reason: String) {
+        self.reasons.insert(asset, reason);
+    }
+
+    /// Logs a failure, and reports it to the meta leader if a client waits.
+    pub fn report(
+        &mut self,
+        asset: &Asset,
+        error: ApiError,
+        reply: Option<Reply>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        cx.out.log(Level::Warn, &format!("JetStream cluster could not run {asset}: {error}"));
+        self.record(asset.clone(), error.to_string());
+        let Some(reply) = reply else { return };
+        let is_update = reply.announcement != Announcement::Created;
+        let mut report = json!({ "account": asset.account, "stream": asset.stream });
+        let (kind, field, subject) = match &asset.consumer {
+            None => ("stream", "create_response", "$SYS.JSC.STREAM.ASSIGNMENT.RESULT"),
+            Some(name) => {
+                report["consumer"] = name.as_str().into();
+                ("consumer", "response", "$SYS.JSC.CONSUMER.ASSIGNMENT.RESULT")
+            }
+        };
+        let kind = format!("io.nats.jetstream.api.v1.{kind}_create_response");
+        report[field] = json!({ "type": kind, "error": error });
+        report["is_update"] = is_update.into();
+        report["group"] = reply.group.into();
+        cx.out.send_system(subject, report.to_string().as_bytes());
+    }
+
+    /// Clears the failure of an assignment that is replaced, and returns it.
+    pub fn forget(&mut self, asset: &Asset) -> Option<String> {
+        self.reasons.remove(asset)
+    }
+
+    /// Clears the failures of a stream that is removed, and of its consumers.
+    pub fn forget_stream(&mut self, account: &str, stream: &str) {
+        self.reasons.retain(|failed, _| failed.account != account || failed.stream != stream);
+    }
+
+    /// Starts again with the shortest wait.
+    pub fn reset_backoff(&mut self) {
+        self.retry = None;
+    }
+
+    /// The streams to try again now, for their own failures or those of their consumers.
+    pub fn take_due(&mut self, now: Time) -> BTreeSet<Asset> {
+        if self.reasons.is_empty() {
+            self.reset_backoff();
+            return BTreeSet::new();
+        }
+        let (due, wait) = *self.retry.get_or_insert((now + FAILURE_RETRY.0, FAILURE_RETRY.0));
+        if now < due {
+            return BTreeSet::new();
+        }
+        let wait = (wait * 2).min(FAILURE_RETRY.1);
+        self.retry = Some((now + wait, wait));
+        self.reasons.keys().map(|failed| asset(&failed.account, &failed.stream, None)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_back_off_until_no_failure_is_left() {
+        let (mut failures, consumer) = (Failures::default(), asset("A", "S", Some("c")));
+        let retries = |failures: &mut Failures, seconds: std::ops::Range<u64>| -> Vec<u64> {
+            seconds.filter(|at| !failures.take_due(Time::from_secs(*at)).is_empty()).collect()
+        };
+        failures.record(consumer.clone(), "full".to_owned());
+        assert_eq!(retries(&mut failures, 0..20), [2, 6, 14]);
+        assert_eq!(failures.take_due(Time::from_secs(30)), [asset("A", "S", None)].into());
+        failures.forget_stream("A", "T");
+        assert_eq!(failures.get(&consumer), Some("full"));
+        failures.forget_stream("A", "S");
+        assert!(retries(&mut failures, 30..40).is_empty());
+        failures.record(consumer, "full".to_owned());
+        assert_eq!(retries(&mut failures, 40..45), [42]);
+    }
+}

@@ -1,0 +1,164 @@
+//! The meta shard's part in dealing with [`super::orphans`]: it starts the checks of the stream
+//! shards, removes the logs that nobody uses, and deletes streams that were set aside long enough.
+//!
+//! Invariant: a log is removed only after all stream shards have reported their groups under
+//! confirmed assignments.
+
+use super::orphans::{ADOPTION_RETRY, ORPHANS_DIR, adoption_file, begin_adoption};
+use super::scale_down_marker::ScaleDownMarker;
+use crate::raft::Time;
+use crate::shard::ClusterContext;
+use crate::shard::control::asset;
+use jetstream::shard::Level;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+/// How long an orphaned stream is kept.
+const KEPT_SECONDS: i64 = 24 * 60 * 60;
+/// Orphans are deleted sooner when the disk has less room than this.
+const LOW_SPACE_BYTES: u64 = 1 << 30;
+/// How often orphans are checked for deletion.
+const SWEEP_INTERVAL: Time = Time::from_secs(600);
+/// Orphaned logs that one check removes. If there are more, another check follows.
+const LOGS_PER_CHECK: usize = 64;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct OrphanSweeper {
+    /// The server had no meta state when it started.
+    is_new_member: bool,
+    /// The groups of each stream shard that has finished its check.
+    checked: BTreeMap<usize, Vec<String>>,
+    next_sweep: Option<Time>,
+}
+
+impl OrphanSweeper {
+    /// Records that this server has started without meta state, so that its streams are offered to the cluster.
+    pub fn start_as_new_member(&mut self, cx: &mut ClusterContext<'_>) {
+        self.is_new_member = true;
+        begin_adoption(cx);
+    }
+
+    /// Has the stream shards compare what is stored with the confirmed assignments.
+    pub fn start_check(&mut self, cx: &mut ClusterContext<'_>) {
+        let own = cx.own;
+        let has_assets = cx.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
+        if std::mem::take(&mut self.is_new_member) && has_assets {
+            let text = format!(
+                "JetStream started with an empty meta state, but the cluster has streams on this server: \
+                 replicated ones are refilled from their peers, others have lost their messages. \
+                 Check that {} is on the right volume",
+                cx.engine.settings().store_dir.display(),
+            );
+            cx.out.log(Level::Warn, &text);
+        }
+        self.checked.clear();
+        cx.shards.command_all(|shard, cx| {
+            shard.hosting.orphans_mut().begin_check(&mut shard.assets, cx)
+        });
+    }
+
+    /// Records that a stream shard has finished its check, and which groups it runs.
+    pub fn checked(&mut self, shard: usize, running: Vec<String>, cx: &mut ClusterContext<'_>) {
+        let checked = &mut self.checked;
+        checked.insert(shard, running);
+        // The meta state may have been reset meanwhile.
+        if checked.len() < cx.shard.stream_shards().len() || cx.groups.raft(cx.meta.id()).is_none()
+        {
+            return;
+        }
+        let running: Vec<String> = std::mem::take(checked).into_values().flatten().collect();
+        if !cx.meta.assignments().is_recovering() {
+            self.remove_orphaned_logs(&running, cx);
+            // If the file remains, the next start proposes streams that were deleted meanwhile; nothing is lost.
+            if cx.engine.disk().exists(&adoption_file(cx)) {
+                let _ = cx.engine.disk().remove_file(&adoption_file(cx));
+            }
+        }
+    }
+
+    /// Removes the logs of groups that this server has left, so that it never votes with them or reuses them.
+    fn remove_orphaned_logs(&mut self, running: &[String], cx: &mut ClusterContext<'_>) {
+        let mut used: BTreeSet<&str> = running.iter().map(String::as_str).collect();
+        for stream in cx.meta.assignments().all() {
+            let consumers = stream.consumers.values().map(|consumer| &consumer.group);
+            let groups = consumers.chain([&stream.assignment.group]);
+            used.extend(groups.filter(|group| group.has(cx.own)).map(|group| &*group.name));
+        }
+        let (dir, disk) = (cx.logs_dir(), cx.engine.disk());
+        let mut logs = disk.list(&dir).unwrap_or_default();
+        logs.retain(|entry| {
+            entry.is_dir && entry.name.contains("-R") && !used.contains(&*entry.name)
+        });
+        if !logs.is_empty() {
+            let last_logs = last_logs(cx);
+            logs.retain(|entry| !last_logs.contains(&entry.name));
+        }
+        let dirs = logs.iter().take(LOGS_PER_CHECK).map(|entry| dir.join(&entry.name)).collect();
+        if discard(dirs, cx) && logs.len() > LOGS_PER_CHECK {
+            let at = cx.time + ADOPTION_RETRY;
+            cx.shards.command_all(move |shard, _| shard.hosting.orphans_mut().check_again(at));
+        }
+    }
+
+    /// Deletes the streams that were set aside long enough.
+    pub fn sweep(&mut self, cx: &mut ClusterContext<'_>) {
+        if cx.time < *self.next_sweep.get_or_insert(cx.time + SWEEP_INTERVAL) {
+            return;
+        }
+        self.next_sweep = Some(cx.time + SWEEP_INTERVAL);
+        let (dir, disk) = (cx.engine.settings().store_dir.join(ORPHANS_DIR), cx.engine.disk());
+        let is_low = disk.free_bytes(&dir).is_some_and(|free| free < LOW_SPACE_BYTES);
+        for entry in disk.list(&dir).unwrap_or_default() {
+            let since = entry.name.split('.').next().and_then(|since| since.parse::<i64>().ok());
+            if since.is_some_and(|since| {
+                is_low || since.saturating_add(KEPT_SECONDS) <= cx.now.seconds()
+            }) {
+                cx.out.log(
+                    Level::Info,
+                    &format!("Deleting the files of orphaned stream {}", entry.name),
+                );
+                cx.groups.remove_dir(disk.clone(), dir.join(entry.name));
+            }
+        }
+    }
+}
+
+/// Removes directories in the background. They are moved away first, because their names may be used again before
+/// that has happened. If the server stops in between, the next sweep finds orphans from 1970. Returns whether any
+/// was moved.
+fn discard(dirs: Vec<PathBuf>, cx: &mut ClusterContext<'_>) -> bool {
+    let (disk, orphans) = (cx.engine.disk(), cx.engine.settings().store_dir.join(ORPHANS_DIR));
+    let mut moved = Vec::new();
+    for from in dirs {
+        let to = orphans.join(format!("0.{}", cx.random.id()));
+        match disk.create_dir_all(&orphans).and_then(|()| disk.rename(&from, &to)) {
+            Ok(()) => moved.push(to),
+            Err(error) => {
+                cx.out.log(Level::Warn, &format!("Could not remove {}: {error}", from.display()))
+            }
+        }
+    }
+    // One sync for all, or a power loss could bring back half a log. If it fails, they wait for the sweep.
+    let is_moved = !moved.is_empty() && disk.sync_dir(&orphans).is_ok();
+    if is_moved {
+        moved.into_iter().for_each(|dir| cx.groups.remove_dir(disk.clone(), dir));
+    }
+    is_moved
+}
+
+/// The logs that this server's streams and consumers are giving up: see [`ScaleDownMarker`].
+fn last_logs(cx: &ClusterContext<'_>) -> BTreeSet<String> {
+    let mut logs = BTreeSet::new();
+    for stream in cx.meta.assignments().all() {
+        let own = &stream.assignment;
+        let consumers = stream.consumers.values().map(|it| (Some(&*it.name), &it.group));
+        for (consumer, group) in consumers.chain([(None, &own.group)]) {
+            if group.peers == [cx.own] {
+                let asset = asset(own.account(), own.name(), consumer);
+                logs.extend(ScaleDownMarker::of(&asset, cx.engine).read());
+            }
+        }
+    }
+    logs
+}

@@ -1,0 +1,191 @@
+//! Which asset each RAFT group of this shard belongs to, and whether it has a leader.
+//!
+//! Invariant: a group is found by its id and by its asset alike, and counts as leaderless from its
+//! start until it hears of a leader.
+
+use crate::meta::convergence::Asset;
+use crate::raft::Time;
+use crate::raft::types::Term;
+use crate::shard::control::asset;
+use jetstream::shard::{AssetId, GroupId};
+use jetstream::util::time::Timestamp;
+use std::collections::BTreeMap;
+
+/// A group counts as leaderless after this long, which is enough for a leadership transfer to finish.
+const LEADERLESS_AFTER: Time = Time::from_secs(1);
+/// A group that is leaderless this long has lost its quorum. A new group gets the same time to reach one.
+const QUORUM_LOST_AFTER: Time = Time::from_secs(10);
+/// How often the loss is reported again.
+const QUORUM_LOST_REPEAT: Time = Time::from_secs(60);
+
+/// A stream or consumer with a RAFT group on this server.
+pub(crate) struct Replicated {
+    pub asset: Asset,
+    /// Its id in the engine.
+    pub local: AssetId,
+    /// The name of its group.
+    pub group: String,
+    /// The term in which this server leads it, and since when.
+    pub leads: Option<(Term, Timestamp)>,
+    /// This server starts the first election.
+    pub is_preferred: bool,
+    /// Another server starts it. A second early candidate would split the votes when the third peer is down.
+    pub prefers_other: bool,
+    pub has_had_leader: bool,
+    pub has_led: bool,
+}
+
+/// A group without a known leader.
+struct Leaderless {
+    since: Time,
+    next_report: Time,
+}
+
+/// The replicated assets on this shard, by group id.
+#[derive(Default)]
+pub(crate) struct Registry {
+    groups: BTreeMap<GroupId, Replicated>,
+    /// The group ids in asset order: a stream, then its consumers.
+    by_asset: BTreeMap<Asset, GroupId>,
+    leaderless: BTreeMap<GroupId, Leaderless>,
+}
+
+impl Registry {
+    pub fn get(&self, id: GroupId) -> Option<&Replicated> {
+        self.groups.get(&id)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (GroupId, &Replicated)> {
+        self.groups.iter().map(|(id, found)| (*id, found))
+    }
+
+    /// The groups of a stream and of its consumers.
+    pub fn of_stream(&self, stream: &Asset) -> impl Iterator<Item = GroupId> {
+        let from = self.by_asset.range(stream..);
+        let own =
+            from.take_while(|(a, _)| a.account == stream.account && a.stream == stream.stream);
+        own.map(|(_, id)| *id)
+    }
+
+    pub fn of_account(&self, account: &str) -> impl Iterator<Item = GroupId> {
+        let from = self.by_asset.range(asset(account, "", None)..);
+        from.take_while(move |(asset, _)| asset.account == account).map(|(_, id)| *id)
+    }
+
+    pub fn insert(&mut self, id: GroupId, replicated: Replicated, now: Time) {
+        self.by_asset.insert(replicated.asset.clone(), id);
+        self.groups.insert(id, replicated);
+        self.leader_changed(id, false, now);
+    }
+
+    pub fn remove(&mut self, id: GroupId) -> Option<Replicated> {
+        let removed = self.groups.remove(&id)?;
+        self.by_asset.remove(&removed.asset);
+        self.leaderless.remove(&id);
+        Some(removed)
+    }
+
+    /// Records in which term and since when this server leads a group, if it does.
+    pub fn set_leads(&mut self, id: GroupId, leads: Option<(Term, Timestamp)>) {
+        if let Some(group) = self.groups.get_mut(&id) {
+            group.has_led |= group.leads.is_some() && leads.is_none();
+            group.leads = leads;
+        }
+    }
+
+    /// Records whether a group has a known leader.
+    pub fn leader_changed(&mut self, id: GroupId, has_leader: bool, now: Time) {
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        group.has_had_leader |= has_leader;
+        if has_leader {
+            self.leaderless.remove(&id);
+        } else {
+            let next_report = now + QUORUM_LOST_AFTER;
+            self.leaderless.entry(id).or_insert(Leaderless { since: now, next_report });
+        }
+    }
+
+    /// Whether a group has been without a leader for longer than an election takes.
+    pub fn is_leaderless(&self, id: GroupId, now: Time) -> bool {
+        let had_leader = self.get(id).is_some_and(|group| group.has_had_leader);
+        let grace = if had_leader { LEADERLESS_AFTER } else { QUORUM_LOST_AFTER };
+        self.leaderless.get(&id).is_some_and(|found| found.since + grace <= now)
+    }
+
+    /// The groups whose lost quorum is to be reported now, of those for which this server `can_tell`.
+    pub fn take_lost_quorums(
+        &mut self,
+        now: Time,
+        can_tell: impl Fn(GroupId) -> bool,
+    ) -> Vec<GroupId> {
+        let mut due = Vec::new();
+        for (id, leaderless) in &mut self.leaderless {
+            if leaderless.next_report <= now && can_tell(*id) {
+                leaderless.next_report = now + QUORUM_LOST_REPEAT;
+                due.push(*id);
+            }
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jetstream::shard::StreamId;
+
+    fn registry(assets: &[(&str, &str, Option<&str>)]) -> Registry {
+        let mut registry = Registry::default();
+        for (id, (account, stream, consumer)) in (1..).zip(assets) {
+            let replicated = Replicated {
+                asset: asset(account, stream, *consumer),
+                local: AssetId::Stream(StreamId::new(id)),
+                group: String::new(),
+                leads: None,
+                is_preferred: false,
+                prefers_other: false,
+                has_had_leader: false,
+                has_led: false,
+            };
+            registry.insert(GroupId::new(id), replicated, Time::ZERO);
+        }
+        registry
+    }
+
+    #[test]
+    fn a_stream_comes_before_its_consumers_and_without_its_neighbours() {
+        let mut registry = registry(&[
+            ("A", "S", Some("c")),
+            ("A", "S", None),
+            ("A", "S2", None),
+            ("B", "S", None),
+        ]);
+        let of_stream = |registry: &Registry| -> Vec<u64> {
+            registry.of_stream(&asset("A", "S", None)).map(GroupId::get).collect()
+        };
+        assert_eq!(of_stream(&registry), [2, 1]);
+        assert_eq!(registry.of_account("A").count(), 3);
+        registry.remove(GroupId::new(2));
+        assert_eq!(of_stream(&registry), [1]);
+    }
+
+    #[test]
+    fn a_new_group_gets_more_time_for_its_election_than_one_that_had_a_leader() {
+        let (mut registry, id) = (registry(&[("A", "S", None)]), GroupId::new(1));
+        assert!(!registry.is_leaderless(id, LEADERLESS_AFTER));
+        assert!(registry.is_leaderless(id, QUORUM_LOST_AFTER));
+        registry.leader_changed(id, true, QUORUM_LOST_AFTER);
+        assert!(!registry.is_leaderless(id, QUORUM_LOST_AFTER));
+        registry.leader_changed(id, false, QUORUM_LOST_AFTER);
+        assert!(registry.is_leaderless(id, QUORUM_LOST_AFTER + LEADERLESS_AFTER));
+    }
+
+    #[test]
+    fn a_lost_quorum_is_reported_at_intervals_by_a_server_that_can_tell() {
+        let (mut registry, now) = (registry(&[("A", "S", None)]), QUORUM_LOST_AFTER);
+        assert_eq!(registry.take_lost_quorums(now, |_| false), []);
+        assert_eq!(registry.take_lost_quorums(now, |_| true), [GroupId::new(1)]);
+        assert_eq!(registry.take_lost_quorums(now, |_| true), []);
+        assert_eq!(registry.take_lost_quorums(now + QUORUM_LOST_REPEAT, |_| true).len(), 1);
+    }
+}

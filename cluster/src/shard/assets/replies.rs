@@ -1,0 +1,300 @@
+//! The replies to clients that have created or updated a stream or consumer. Every replica keeps
+//! them, and the group's leader sends them.
+//!
+//! Invariant: while a replica is in its group, it drops a reply only when it has sent it, when
+//! another leader is able to, or when too many wait.
+
+use super::Assets;
+use super::consumer_barrier::Waiting;
+use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
+use crate::meta::convergence::Asset;
+use crate::raft::Raft;
+use crate::shard::ClusterContext;
+use crate::shard::api::request::RequestInfo;
+use crate::shard::monitor::info::show_asset;
+use jetstream::shard::{
+    Announcement, AssetId, ConsumerEntry, GroupId, Incoming, ReplyTo, StreamEntry,
+};
+use jetstream::stream::Stream;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of replies that wait for one group. Beyond that the oldest is dropped: its client has given up.
+const MAX_REPLIES: usize = 1_024;
+
+/// A client that waits to hear that its asset was created or updated.
+#[derive(Clone, Debug)]
+pub(crate) struct Reply {
+    pub subject: String,
+    request_subject: String,
+    client: Requester,
+    pub announcement: Announcement,
+    /// The name of the group in the assignment.
+    pub group: String,
+    /// It need not wait for the stream's leader any more: see [`super::consumer_barrier`].
+    is_confirmed: bool,
+}
+
+impl Reply {
+    /// Steps of a migration repeat the reply subject of the request that began it; that is answered once.
+    pub fn of_stream(new: &StreamAssignment, old: Option<&StreamAssignment>) -> Option<Reply> {
+        let announcement = match old {
+            None => Announcement::Created,
+            Some(_) if new.subject.starts_with("$JS.API.STREAM.CREATE.") => Announcement::Exists,
+            Some(_) => Announcement::Updated,
+        };
+        let is_new = !new.reply.is_empty() && old.is_none_or(|old| old.reply != new.reply);
+        is_new.then(|| Reply {
+            subject: new.reply.clone(),
+            request_subject: new.subject.clone(),
+            client: new.client.clone(),
+            group: new.group.name.clone(),
+            is_confirmed: false,
+            announcement,
+        })
+    }
+
+    pub fn of_consumer(
+        new: &ConsumerAssignment,
+        old: Option<&ConsumerAssignment>,
+    ) -> Option<Reply> {
+        let is_new = !new.reply.is_empty() && old.is_none_or(|old| old.reply != new.reply);
+        is_new.then(|| Reply {
+            subject: new.reply.clone(),
+            request_subject: new.subject.clone(),
+            client: new.client.clone(),
+            group: new.group.name.clone(),
+            is_confirmed: false,
+            announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
+        })
+    }
+}
+
+/// The replies that wait for a leader, by group.
+#[derive(Default)]
+pub(super) struct Replies {
+    waiting: BTreeMap<GroupId, Vec<Reply>>,
+    /// Groups that have heard of another leader since their last reply was added. It is expected to send them.
+    left_to_leader: BTreeSet<GroupId>,
+    /// Groups that this server leads and that have replies to send.
+    due: BTreeSet<GroupId>,
+}
+
+impl Replies {
+    fn add(&mut self, id: GroupId, reply: Reply, leads: bool) {
+        let replies = self.waiting.entry(id).or_default();
+        if replies.len() == MAX_REPLIES {
+            replies.remove(0);
+        }
+        replies.push(reply);
+        self.left_to_leader.remove(&id);
+        self.due.extend(leads.then_some(id));
+    }
+
+    fn of(&self, id: GroupId) -> &[Reply] {
+        self.waiting.get(&id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Records that this server has begun to lead a group.
+    pub fn elected(&mut self, id: GroupId) {
+        self.due.extend((!self.of(id).is_empty()).then_some(id));
+    }
+
+    /// Records that a group has a leader, and whether that is another server.
+    pub fn leader_known(&mut self, id: GroupId, is_other: bool) {
+        if is_other && self.waiting.contains_key(&id) {
+            self.left_to_leader.insert(id);
+        } else {
+            self.left_to_leader.remove(&id);
+        }
+    }
+
+    /// Removes the replies of a group.
+    pub fn take(&mut self, id: GroupId) -> Vec<Reply> {
+        self.left_to_leader.remove(&id);
+        self.waiting.remove(&id).unwrap_or_default()
+    }
+}
+
+impl Assets {
+    /// Called once a local asset matches its assignment. The asset's leader sends `reply`.
+    pub fn assignment_hosted(
+        &mut self,
+        asset: Asset,
+        local: AssetId,
+        reply: Option<Reply>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(id) = self.replicas.group_id(local) else {
+            return reply.into_iter().for_each(|reply| self.send_reply(&asset, local, &reply, cx));
+        };
+        self.migrations.check_soon(id, cx.time);
+        // A leader that this assignment removes does not answer; its successor does.
+        let assigned = cx.meta.assigned_group(&asset, cx.nodes);
+        let stays = |peer: &_| assigned.is_none_or(|(group, _)| group.has(*peer));
+        let leader = cx.groups.raft(id).and_then(Raft::leader).filter(stays);
+        if let (Some(group), Some(reply)) = (self.registry.get(id), reply)
+            && leader.is_none_or(|leader| leader == cx.own)
+        {
+            self.replies.add(id, reply, group.leads.is_some());
+        }
+    }
+
+    /// Sends the waiting replies of the groups that this server leads; for a consumer, once its start is committed and
+    /// its messages are counted; for a stream, once its new limits are committed and enforced.
+    pub fn send_replies(&mut self, cx: &mut ClusterContext<'_>) {
+        for id in std::mem::take(&mut self.replies.due) {
+            let Some(group) = self.registry.get(id).filter(|it| it.leads.is_some()) else {
+                continue;
+            };
+            let (waits, lacks_start) = match group.local {
+                AssetId::Stream(stream) => {
+                    if self.replies.of(id).iter().any(|it| it.announcement == Announcement::Updated)
+                    {
+                        cx.with_stream(stream, StreamEntry::propose_limits);
+                    }
+                    (cx.engine.stream(stream).is_some_and(Stream::has_limits_in_flight), false)
+                }
+                AssetId::Consumer(consumer) => {
+                    let entry = cx.engine.consumer(consumer);
+                    let has_start = entry.is_some_and(ConsumerEntry::has_start);
+                    let starts =
+                        self.replicas.consumer(id).is_some_and(|it| !it.delivers() || !has_start);
+                    (
+                        starts || entry.is_some_and(ConsumerEntry::is_counting),
+                        entry.is_some() && !has_start,
+                    )
+                }
+            };
+            if waits {
+                self.replies.due.insert(id);
+                // A new consumer's confirmations are requested before its start is committed.
+                if let Some(replies) = self.replies.waiting.get_mut(&id).filter(|_| lacks_start) {
+                    let (asset, local) = (&group.asset, group.local);
+                    replies.retain(|reply| {
+                        reply.is_confirmed
+                            || !self.confirmations.hold(asset, local, reply, &self.replicas, cx)
+                    });
+                }
+                continue;
+            }
+            let (asset, local) = (group.asset.clone(), group.local);
+            for reply in self.replies.take(id) {
+                self.send_reply(&asset, local, &reply, cx);
+            }
+        }
+    }
+
+    /// Forgets the replies that are left to another server, once that can send them: an entry of its term is committed,
+    /// and a consumer's start. If it falls before that, its successor replies. So a leader
+    /// proposes a consumer's start only when the reply can follow: see [`Confirmations::delays_start`].
+    ///
+    /// [`Confirmations::delays_start`]: super::consumer_barrier::Confirmations::delays_start
+    pub fn forget_sent_replies(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
+        let other_has_committed = |raft: &Raft| {
+            raft.leader().is_some_and(|leader| leader != cx.own)
+                && raft.is_of_current_term(cx.groups.handed_over(id))
+        };
+        let has_start = |it| cx.engine.consumer(it).is_some_and(ConsumerEntry::has_start);
+        if self.replies.left_to_leader.contains(&id)
+            && cx.groups.raft(id).is_some_and(other_has_committed)
+            && self.registry.get(id).and_then(|group| group.local.consumer()).is_none_or(has_start)
+        {
+            self.replies.take(id);
+        }
+    }
+
+    /// Asks for the missing confirmations again, and sends the replies that cannot be confirmed any more.
+    pub fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
+        for key in self.confirmations.keys() {
+            if let Some(waiting) = self.confirmations.retry(key, &self.replicas, cx) {
+                self.end_confirmation(waiting, cx);
+            }
+        }
+    }
+
+    /// Handles a request for a confirmation, or a reply.
+    pub fn confirmation_message(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if let Some(waiting) = self.confirmations.on_message(subject, message, cx) {
+            self.end_confirmation(waiting, cx);
+        }
+    }
+
+    fn send_reply(
+        &mut self,
+        asset: &Asset,
+        local: AssetId,
+        reply: &Reply,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if reply.is_confirmed || !self.confirmations.hold(asset, local, reply, &self.replicas, cx) {
+            self.announce(asset, local, reply, cx);
+        }
+    }
+
+    fn end_confirmation(&mut self, waiting: Waiting, cx: &mut ClusterContext<'_>) {
+        let Waiting { consumer, local, reply, .. } = waiting;
+        if local.consumer().and_then(|id| cx.engine.consumer(id)).is_some_and(|it| it.has_start()) {
+            self.announce(&consumer, local, &reply, cx);
+        } else {
+            self.assignment_hosted(
+                consumer,
+                local,
+                Some(Reply { is_confirmed: true, ..reply }),
+                cx,
+            );
+        }
+    }
+
+    fn announce(&self, asset: &Asset, local: AssetId, reply: &Reply, cx: &mut ClusterContext<'_>) {
+        show_asset(asset, None, self, cx);
+        let requested = ReplyTo { account: &cx.settings.system_account, reply: &reply.subject };
+        let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();
+        let request = (reply.request_subject.as_str(), &RequestInfo(&client) as _);
+        cx.with_stream(local, |it, cx| {
+            it.announce(local, requested, reply.announcement, request, cx)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::stream;
+
+    fn reply(subject: usize) -> Reply {
+        let new = StreamAssignment { reply: subject.to_string(), ..stream("S") };
+        Reply::of_stream(&new, None).expect("a reply")
+    }
+
+    #[test]
+    fn a_request_is_answered_once_however_many_assignments_repeat_it() {
+        let new = StreamAssignment { reply: "r".to_owned(), ..stream("S") };
+        assert!(Reply::of_stream(&new, Some(&stream("S"))).is_some());
+        assert!(Reply::of_stream(&new, Some(&new)).is_none());
+    }
+
+    #[test]
+    fn a_new_reply_is_not_left_to_a_leader_that_was_known_before_it() {
+        let (mut replies, id) = (Replies::default(), GroupId::new(1));
+        replies.add(id, reply(0), false);
+        replies.leader_known(id, true);
+        assert!(replies.left_to_leader.contains(&id) && replies.due.is_empty());
+        replies.add(id, reply(1), false);
+        assert!(replies.left_to_leader.is_empty());
+        replies.elected(id);
+        assert!(replies.due.contains(&id));
+    }
+
+    #[test]
+    fn the_oldest_of_too_many_replies_is_dropped() {
+        let (mut replies, id) = (Replies::default(), GroupId::new(1));
+        (0..=MAX_REPLIES).for_each(|n| replies.add(id, reply(n), false));
+        let kept = replies.take(id);
+        assert_eq!((kept.len(), kept[0].subject.as_str()), (MAX_REPLIES, "1"));
+    }
+}

@@ -1,0 +1,250 @@
+//! The services that the parts of a clustered shard work with.
+//!
+//! Invariant: they lead to no replica, asset or request. A part that needs another part gets it as
+//! an argument, so its signatures show what it can change.
+
+use super::assets::changes::{ChangeQueue, Origin};
+use super::exchange::{Shards, Shared};
+use super::groups::Groups;
+use super::meta::state::Meta;
+use super::replica::repair;
+use super::{Settings, meta};
+use crate::meta::nodes::{Nodes, peer_id};
+use crate::meta::op::Op;
+use crate::meta::placement::{Choice, Loads};
+use crate::meta::planner::Planner;
+use crate::meta::{Assignments, Malformed};
+use crate::raft::Time;
+use crate::raft::types::{Index, PeerId};
+use bytes::Bytes;
+use jetstream::api::error::ErrorKind;
+use jetstream::api::responses::{EmptyBody, Response};
+use jetstream::api::subjects::Call;
+use jetstream::shard::{
+    AssetId, ClientId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId, StreamEntry,
+};
+use jetstream::store::error::{StoreError, StoreResult};
+use jetstream::util::random::Random;
+use jetstream::util::time::Timestamp;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The owner of the services, between calls from the driver.
+pub(crate) struct Services {
+    pub settings: Settings,
+    pub own: PeerId,
+    /// The wall-clock time at which the monotonic clock was zero.
+    pub since: Timestamp,
+    pub random: Random,
+    pub groups: Groups,
+    pub nodes: Nodes,
+    pub meta: Meta,
+    pub changes: ChangeQueue,
+    pub shards: Shards,
+}
+
+impl Services {
+    pub fn new(
+        settings: Settings,
+        shard: ShardId,
+        shared: Arc<Shared>,
+        seed: u64,
+        now: Timestamp,
+    ) -> Services {
+        let mut nodes = Nodes::default();
+        nodes.insert(settings.own_node());
+        Services {
+            own: peer_id(&settings.server_name),
+            since: now,
+            random: Random::new(seed),
+            groups: Groups::new(&settings.system_account, shared.journal.clone()),
+            nodes,
+            meta: Meta::new(GroupId::default()),
+            changes: ChangeQueue::default(),
+            shards: Shards::new(shard, shared, &settings),
+            settings,
+        }
+    }
+
+    pub fn context<'a>(
+        &'a mut self,
+        engine: &'a mut Shard,
+        now: Timestamp,
+        out: &'a mut dyn Host,
+    ) -> ClusterContext<'a> {
+        let Services { settings, own, since, random, groups, nodes, meta, changes, shards } = self;
+        let (time, shard, own, since) =
+            (now.saturating_since(*since), engine.shard(), *own, *since);
+        ClusterContext {
+            engine,
+            now,
+            time,
+            out,
+            settings,
+            own,
+            shard,
+            since,
+            random,
+            groups,
+            nodes,
+            meta,
+            changes,
+            shards,
+        }
+    }
+}
+
+/// The services and the engine, during one call from the driver.
+pub(crate) struct ClusterContext<'a> {
+    pub engine: &'a mut Shard,
+    pub now: Timestamp,
+    /// Monotonic time.
+    pub time: Time,
+    pub out: &'a mut dyn Host,
+    pub settings: &'a Settings,
+    pub own: PeerId,
+    pub shard: ShardId,
+    /// When this server started.
+    pub since: Timestamp,
+    pub random: &'a mut Random,
+    pub groups: &'a mut Groups,
+    pub nodes: &'a mut Nodes,
+    pub meta: &'a mut Meta,
+    pub changes: &'a mut ChangeQueue,
+    pub shards: &'a mut Shards,
+}
+
+impl ClusterContext<'_> {
+    /// As [`Shard::with_stream`].
+    pub fn with_stream<R>(
+        &mut self,
+        id: impl Into<AssetId>,
+        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
+    ) -> Option<R> {
+        self.engine.with_stream(id, self.now, self.out, f)
+    }
+
+    /// The same for a call that can fail. A stream that is gone counts as closed.
+    pub fn try_with_stream<T>(
+        &mut self,
+        id: impl Into<AssetId>,
+        f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> StoreResult<T>,
+    ) -> StoreResult<T> {
+        self.with_stream(id, f).ok_or(StoreError::Closed)?
+    }
+
+    /// As [`Shard::context`].
+    pub fn engine_context(&mut self) -> ShardContext<'_> {
+        self.engine.context(self.now, self.out)
+    }
+
+    /// Runs the planner on the assignments as they are with all proposals in flight.
+    pub fn plan<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T) -> T {
+        let loads = self.meta.planned().loads(self.settings.rules.max_ha_assets > 0);
+        self.plan_with(&loads, plan)
+    }
+
+    /// The same for consumers, whose placement looks at the load of servers only if `max_ha_assets` is set.
+    pub fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
+        if self.settings.rules.max_ha_assets > 0 {
+            return self.plan(|planner, _| plan(planner));
+        }
+        self.plan_with(&Loads::new(), |planner, _| plan(planner))
+    }
+
+    /// The same with given loads.
+    pub fn plan_with<T>(
+        &mut self,
+        loads: &Loads,
+        plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T,
+    ) -> T {
+        let members = self.meta_members().to_vec();
+        let choice =
+            Choice { members: &members, nodes: self.nodes, loads, rules: &self.settings.rules };
+        plan(&mut Planner { choice, random: self.random }, self.meta.planned())
+    }
+
+    /// Queues a stream and its consumers as they are assigned now.
+    pub fn requeue(&mut self, account: &str, name: Option<&str>) {
+        let assignments = self.meta.assignments();
+        let origin =
+            if assignments.is_recovering() { Origin::Unconfirmed } else { Origin::Recovery };
+        let streams = assignments.streams(account);
+        let streams = streams.filter(|found| self.shard.holds(account, found.assignment.name()));
+        let streams =
+            streams.filter(|found| name.is_none_or(|name| found.assignment.name() == name));
+        let changes = streams.flat_map(|stream| stream.as_changes()).collect();
+        self.changes.extend(changes, origin);
+    }
+
+    /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no reply.
+    pub fn propose(&mut self, op: Op) {
+        self.propose_ops(vec![op]);
+    }
+
+    /// Proposes changes that are applied in this order.
+    pub fn propose_ops(&mut self, ops: Vec<Op>) {
+        let (Some(term), id) = (self.meta.term(), self.meta.id()) else { return };
+        let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
+        let before = last(self.groups);
+        let encoded = match ops.iter().map(|op| op.encode_checked().map(Bytes::from)).collect() {
+            Ok(encoded) => encoded,
+            Err(error) => return self.refuse_proposal(&ops, &error),
+        };
+        if ops.is_empty() || self.groups.propose(id, term, encoded, self.time, self.out).is_err() {
+            return;
+        }
+        self.meta.record_proposals(ops, (before + 1..=last(self.groups)).map(Index));
+    }
+
+    /// Reports operations that validation has let through although servers could not apply them.
+    fn refuse_proposal(&mut self, ops: &[Op], error: &Malformed) {
+        self.out.log(
+            Level::Error,
+            &format!("JetStream cluster refused an invalid assignment: {error}"),
+        );
+        for (subject, reply) in ops.iter().map(Op::request) {
+            let kind = Call::parse(subject).unwrap_or(Call::System).response_type();
+            let error = Some(ErrorKind::StreamAssignment.with(error));
+            let response = Response { kind, error, body: EmptyBody {} };
+            self.send_response(reply.as_bytes(), &response.to_json());
+        }
+    }
+
+    /// Sends a change to the meta leader to propose. The proposal is lost if the leader changes.
+    pub fn forward_proposal(&mut self, op: Op) {
+        if self.meta.leads() {
+            return self.propose(op);
+        }
+        self.out.send_system(&format!("$NRG.P.{}", meta::NAME), &op.encode());
+    }
+
+    /// Sends a reply in the system account, if there is a reply subject.
+    pub fn send_response(&mut self, reply: &[u8], json: &[u8]) {
+        if !reply.is_empty() {
+            let system = &self.settings.system_account;
+            self.out.send(system, ClientId::API, Outgoing::plain(reply, json));
+        }
+    }
+
+    /// The members of the meta group.
+    pub fn meta_members(&self) -> &[PeerId] {
+        self.shards.meta_members(self.meta, self.groups)
+    }
+
+    /// Whether a peer is reachable, and no reference server.
+    pub fn has_extensions(&self, peer: PeerId) -> bool {
+        self.out.has_interest(&self.settings.system_account, repair::subject(peer).as_bytes())
+    }
+
+    /// The directory of the RAFT logs.
+    pub fn logs_dir(&self) -> PathBuf {
+        self.settings.logs_dir(self.engine)
+    }
+
+    /// Leaves a group, and removes its log.
+    pub fn close_group(&mut self, id: GroupId, name: &str) {
+        let dir = self.logs_dir().join(name);
+        self.groups.leave(id, self.engine.disk().clone(), dir, self.out);
+    }
+}

@@ -1,0 +1,133 @@
+//! Snapshots of the assignments, which replace the meta group's log.
+//!
+//! Invariant: at most one snapshot is being encoded, and a change is always followed by a check
+//! whether one is due.
+
+use crate::raft::Time;
+use crate::raft::types::Index;
+use crate::shard::ClusterContext;
+
+/// How long after a change a snapshot is taken, for a few assignments and for very many.
+const SNAPSHOT_DELAY: (Time, Time) = (Time::from_secs(2), Time::from_secs(60));
+/// What each byte of the last snapshot adds to that delay.
+const SNAPSHOT_DELAY_PER_BYTE: Time = Time::from_micros(100);
+
+/// How long the log of the meta group must be before a snapshot replaces it. One threshold that is passed is enough;
+/// without any, a snapshot follows soon after every change. A shutdown always takes one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MetaCompaction {
+    /// `meta_compact`: entries in the log; 0 for no such threshold.
+    pub entries: u64,
+    /// `meta_compact_size`: bytes of the log; 0 for no such threshold.
+    pub bytes: u64,
+}
+
+impl MetaCompaction {
+    fn is_due(self, entries: u64, bytes: u64) -> bool {
+        (self.entries == 0 && self.bytes == 0)
+            || (self.entries > 0 && entries > self.entries)
+            || (self.bytes > 0 && bytes > self.bytes)
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct MetaSnapshots {
+    due: Option<Time>,
+    /// The size of the last one.
+    bytes: usize,
+    /// The last entry in the snapshot that a task encodes.
+    encoding: Option<Index>,
+}
+
+impl MetaSnapshots {
+    /// Schedules a snapshot, the later the more it costs.
+    pub fn record_change(&mut self, now: Time) {
+        let bytes = u32::try_from(self.bytes).unwrap_or(u32::MAX);
+        let delay = (SNAPSHOT_DELAY_PER_BYTE * bytes).clamp(SNAPSHOT_DELAY.0, SNAPSHOT_DELAY.1);
+        self.due.get_or_insert(now + delay);
+    }
+
+    /// Makes the next tick compare the log with the thresholds.
+    pub fn check_now(&mut self) {
+        self.due = Some(Time::ZERO);
+    }
+
+    /// Records the size of a snapshot that was read.
+    pub fn restored(&mut self, bytes: usize) {
+        self.bytes = bytes;
+    }
+
+    /// Starts a task that encodes a snapshot, if that is due.
+    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+        if self.due.take_if(|due| *due <= cx.time).is_some()
+            && is_log_long(cx)
+            && let Some(applied) = snapshot_index(cx)
+        {
+            if self.encoding.is_some() {
+                return self.record_change(cx.time);
+            }
+            self.encoding = Some(applied);
+            let (account, id, all) =
+                (cx.settings.system_account.clone(), cx.meta.id(), cx.meta.assignments().clone());
+            cx.engine_context().spawn_encode(account, id, move || all.snapshot());
+        }
+    }
+
+    /// Takes a snapshot at once, which takes long with many assignments.
+    pub fn take(&mut self, cx: &mut ClusterContext<'_>) {
+        if let Some(applied) = snapshot_index(cx) {
+            self.install(applied, cx.meta.assignments().snapshot(), cx);
+        }
+    }
+
+    /// Installs the snapshot that a task has encoded.
+    pub fn encoded(&mut self, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
+        if let Some(index) = self.encoding.take() {
+            self.install(index, data, cx);
+        }
+    }
+
+    fn install(&mut self, index: Index, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
+        self.bytes = data.len();
+        cx.groups.install_snapshot(cx.meta.id(), index, data.into(), cx.time, cx.out);
+    }
+}
+
+fn is_log_long(cx: &ClusterContext<'_>) -> bool {
+    let (raft, log) = (cx.groups.raft(cx.meta.id()), cx.groups.log(cx.meta.id()));
+    let entries =
+        raft.map_or(0, |raft| raft.last().index.0.saturating_sub(raft.log_start().index.0));
+    cx.settings.meta_compaction.is_due(entries, log.map_or(0, |log| log.state().bytes))
+}
+
+/// The last entry that a snapshot would replace now; `None` if there is none.
+fn snapshot_index(cx: &ClusterContext<'_>) -> Option<Index> {
+    let raft = cx.groups.raft(cx.meta.id()).filter(|_| cx.meta.failure().is_none())?;
+    Some(raft.progress().1).filter(|applied| *applied > raft.log_start().index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::ms;
+
+    #[test]
+    fn a_large_snapshot_waits_longer_and_later_changes_do_not_postpone_it() {
+        for (bytes, delay) in [(0, 2_000), (100_000, 10_000), (usize::MAX, 60_000)] {
+            let mut snapshots = MetaSnapshots::default();
+            snapshots.restored(bytes);
+            snapshots.record_change(ms(0));
+            snapshots.record_change(ms(500));
+            assert_eq!(snapshots.due, Some(ms(delay)));
+        }
+    }
+
+    #[test]
+    fn one_passed_threshold_is_enough() {
+        let both = MetaCompaction { entries: 10, bytes: 100 };
+        assert!(!both.is_due(10, 100) && both.is_due(11, 0) && both.is_due(0, 101));
+        assert!(!MetaCompaction { bytes: 0, ..both }.is_due(10, 1_000));
+        assert!(MetaCompaction::default().is_due(0, 0));
+    }
+}

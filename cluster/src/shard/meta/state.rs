@@ -1,0 +1,349 @@
+//! The meta group's state on this shard: the assignments, the leader, and this leader's proposals
+//! in flight.
+//!
+//! Invariant: the planned assignments are the committed ones with the proposals in flight applied,
+//! and only a leader has any in flight.
+
+use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
+use crate::meta::convergence::Asset;
+use crate::meta::group::Group;
+use crate::meta::nodes::Nodes;
+use crate::meta::op::Op;
+use crate::meta::planner::consumer_replicas;
+use crate::meta::{Assignments, Change, Malformed};
+use crate::raft::Time;
+use crate::raft::types::{Index, PeerId, Term};
+use crate::shard::assets::changes::Origin;
+use crate::shard::groups::Groups;
+use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream::shard::GroupId;
+use jetstream::util::time::Timestamp;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// A server that has seen no meta leader for this long starts from its last snapshot.
+const START_WITHOUT_LEADER: Time = Time::from_secs(5);
+/// Requests are refused for lack of a leader only after the server has run this long.
+const LEADERLESS_AFTER: Time = Time::from_secs(10);
+
+/// The meta group as this server sees it. A stream shard has only the assignments.
+pub(crate) struct Meta {
+    /// The id of its RAFT group; on a stream shard 0, which no group has.
+    id: GroupId,
+    assignments: Assignments,
+    /// The assignments with the proposals in flight; only the leader has them.
+    proposed: Option<Assignments>,
+    /// The log entries of those proposals.
+    in_flight: VecDeque<Index>,
+    /// A forwarded proposal was applied to `proposed` out of order.
+    is_proposed_stale: bool,
+    /// The term in which this server leads, and since when.
+    leads: Option<(Term, Timestamp)>,
+    leader: Option<PeerId>,
+    /// When the log was opened.
+    opened: Option<Time>,
+    /// The entry of the current leader that ends the recovery when it is applied.
+    recovered_at: Option<(Term, Index)>,
+    has_started_alone: bool,
+    /// This server has been a member since its recovery.
+    is_member: bool,
+    /// The error that stopped this server from applying meta entries.
+    failure: Option<String>,
+}
+
+impl Meta {
+    /// The state before the log of the group `id` is replayed.
+    pub fn new(id: GroupId) -> Meta {
+        Meta {
+            id,
+            assignments: Assignments::recovering(),
+            proposed: None,
+            in_flight: VecDeque::new(),
+            is_proposed_stale: false,
+            leads: None,
+            leader: None,
+            opened: None,
+            recovered_at: None,
+            has_started_alone: false,
+            is_member: false,
+            failure: None,
+        }
+    }
+
+    pub fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// The committed assignments.
+    pub fn assignments(&self) -> &Assignments {
+        &self.assignments
+    }
+
+    /// The assignments including proposals in flight. New requests are validated against these.
+    pub fn planned(&self) -> &Assignments {
+        self.proposed.as_ref().unwrap_or(&self.assignments)
+    }
+
+    /// The entries that this leader has proposed and not applied yet.
+    pub fn in_flight(&self) -> &VecDeque<Index> {
+        &self.in_flight
+    }
+
+    /// Whether this server is the leader, and ready to serve.
+    pub fn leads(&self) -> bool {
+        self.leads.is_some()
+    }
+
+    /// The term in which it leads.
+    pub fn term(&self) -> Option<Term> {
+        self.leads.map(|(term, _)| term)
+    }
+
+    /// Since when it leads.
+    pub fn leader_since(&self) -> Option<Timestamp> {
+        self.leads.map(|(_, since)| since)
+    }
+
+    pub fn leader(&self) -> Option<PeerId> {
+        self.leader
+    }
+
+    /// The error that stopped this server from applying meta entries.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Whether this server listens for a leader, and has none although it has run for a while.
+    pub fn is_leaderless(&self, groups: &Groups, now: Time) -> bool {
+        self.leader.is_none()
+            && self.opened.is_some_and(|opened| opened + LEADERLESS_AFTER < now)
+            && !groups.has_failed_log(self.id)
+    }
+
+    /// The assignment of a stream, proposals in flight included.
+    pub fn planned_stream(
+        &self,
+        account: &str,
+        stream: &str,
+    ) -> Result<Arc<StreamAssignment>, ApiError> {
+        let found = self.planned().stream(account, stream);
+        Ok(found.ok_or(ErrorKind::StreamNotFound)?.assignment.clone())
+    }
+
+    /// The assignment of a consumer, proposals in flight included, without the request that made it.
+    pub fn planned_consumer(
+        &self,
+        account: &str,
+        stream: &str,
+        name: &str,
+    ) -> Result<ConsumerAssignment, ApiError> {
+        let stream = self.planned().stream(account, stream).ok_or(ErrorKind::StreamNotFound)?;
+        let found = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
+        Ok(ConsumerAssignment { reply: String::new(), state: None, ..(**found).clone() })
+    }
+
+    /// The assigned group of an asset, and the number of replicas that it should have.
+    pub fn assigned_group(&self, asset: &Asset, nodes: &Nodes) -> Option<(&Group, usize)> {
+        let stream = self.assignments().stream(&asset.account, &asset.stream)?;
+        let parent = &stream.assignment;
+        let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
+        let consumer = stream.consumers.get(name)?;
+        // The meta leader tells a consumer where to go when its stream changes.
+        let waits = parent.group.desired.is_some()
+            && consumer.group.desired.is_none()
+            && !self.follows_in_the_old_way(consumer, parent, nodes);
+        let replicas = consumer_replicas(&consumer.consumer.config, &parent.stream.config);
+        Some((&consumer.group, if waits { consumer.group.peers.len() } else { replicas }))
+    }
+
+    /// Whether a consumer is moving to the target peers of its stream without a desired state, because the stream
+    /// has a peer of version 2.14. The stream can have one nevertheless: a Go leader of version 2.15 asks for it.
+    pub fn follows_in_the_old_way(
+        &self,
+        consumer: &ConsumerAssignment,
+        stream: &StreamAssignment,
+        nodes: &Nodes,
+    ) -> bool {
+        let group = &consumer.group;
+        let replicas = consumer_replicas(&consumer.consumer.config, &stream.stream.config);
+        group.desired.is_none()
+            && group.peers.len() > replicas
+            && nodes.has_old_peer(&stream.group)
+            && !stream.group.desired.as_ref().is_some_and(|desired| desired.scale_down)
+            && group.peers.iter().all(|peer| stream.group.has(*peer))
+            && group.target(replicas).iter().all(|peer| stream.target_peers().contains(peer))
+    }
+
+    /// Why no server can answer for an asset, as far as the meta leader knows.
+    pub fn check_available(&self, asset: &Asset, nodes: &Nodes) -> Result<(), ApiError> {
+        let stream = self.planned().stream(&asset.account, &asset.stream);
+        let stream = stream.ok_or(ErrorKind::StreamNotFound)?;
+        let is_offline = |group: &Group| !group.peers.iter().any(|p| nodes.is_online(*p));
+        let Some(name) = &asset.consumer else {
+            return match stream.offline_reason() {
+                Some(reason) => Err(ErrorKind::StreamOfflineReason.with(reason)),
+                None if is_offline(&stream.assignment.group) => {
+                    Err(ErrorKind::StreamOffline.into())
+                }
+                None => Ok(()),
+            };
+        };
+        let consumer = stream.consumers.get(name).ok_or(ErrorKind::ConsumerNotFound)?;
+        match stream.consumer_offline_reason(consumer) {
+            Some(reason) => Err(ErrorKind::ConsumerOfflineReason.with(reason)),
+            None if is_offline(&consumer.group) => Err(ErrorKind::ConsumerOffline.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Keeps a stream shard's copy current. Changes that do not come from the log replace what it knows.
+    pub fn follow(&mut self, changes: &[Change], origin: Origin) {
+        match origin {
+            Origin::Log => {}
+            Origin::Recovery => self.assignments = Assignments::default(),
+            Origin::Unconfirmed => self.assignments = Assignments::recovering(),
+        }
+        changes.iter().for_each(|change| self.assignments.follow(change));
+    }
+
+    /// Records operations that this leader has proposed in the log entries `entries`.
+    pub fn record_proposals(&mut self, ops: Vec<Op>, entries: impl Iterator<Item = Index>) {
+        self.in_flight.extend(entries);
+        let planned = self.proposed.get_or_insert_with(|| self.assignments.clone());
+        for op in ops {
+            planned.apply(op);
+        }
+    }
+
+    pub(super) fn opened(&mut self, now: Time) {
+        self.opened = Some(now);
+    }
+
+    pub(super) fn set_leader(&mut self, leader: Option<PeerId>) {
+        self.leader = leader;
+    }
+
+    pub(super) fn start_leading(&mut self, term: Term, own: PeerId, now: Timestamp) {
+        (self.leads, self.leader) = (Some((term, now)), Some(own));
+    }
+
+    pub(super) fn stop_leading(&mut self) {
+        (self.leads, self.proposed) = (None, None);
+        self.in_flight.clear();
+    }
+
+    pub(super) fn fail(&mut self, error: String) {
+        self.failure.get_or_insert(error);
+    }
+
+    /// Replaces the assignments by those of a snapshot.
+    pub(super) fn restore(&mut self, snapshot: &[u8]) -> Result<Vec<Change>, Malformed> {
+        self.assignments.restore(snapshot)
+    }
+
+    /// Begins to apply the entry `index`. Returns whether this leader has proposed it.
+    pub(super) fn begin_entry(&mut self, index: Index) -> bool {
+        let is_own = self.in_flight.front() == Some(&index);
+        if is_own {
+            self.in_flight.pop_front();
+        }
+        is_own
+    }
+
+    /// Applies an operation of that entry.
+    pub(super) fn apply(&mut self, op: Op, is_own: bool) -> Vec<Change> {
+        if let Some(planned) = self.proposed.as_mut().filter(|_| !is_own) {
+            planned.apply(op.clone());
+            self.is_proposed_stale |= !self.in_flight.is_empty();
+        }
+        self.assignments.apply(op)
+    }
+
+    pub(super) fn end_entry(&mut self) {
+        if self.in_flight.is_empty() && std::mem::take(&mut self.is_proposed_stale) {
+            self.proposed = None;
+        }
+    }
+
+    /// Whether this server has been a member since its recovery.
+    pub(super) fn is_member(&self) -> bool {
+        self.is_member
+    }
+
+    pub(super) fn check_membership(&mut self, own: PeerId, groups: &Groups) {
+        if !self.is_member && !self.assignments.is_recovering() {
+            let members = groups.raft(self.id).map(|raft| raft.committed_members().peers);
+            self.is_member = members.is_some_and(|members| members.contains(&own));
+        }
+    }
+
+    /// Ends the recovery once this server has applied an entry of the current leader's own term: everything that
+    /// was ever committed comes before it. The leader's commit index alone proves nothing; it lags after an
+    /// election. Returns the assignments that may run from now on.
+    pub(super) fn check_recovered(
+        &mut self,
+        groups: &Groups,
+        started: Timestamp,
+        now: Time,
+    ) -> Option<(Vec<Change>, Origin)> {
+        if !self.assignments.is_recovering() || self.failure.is_some() {
+            return None;
+        }
+        let (opened, raft) = (self.opened?, groups.raft(self.id)?);
+        let (term, last) = (raft.hard_state().term, raft.last());
+        if self.leader.is_some() && last.term == term && raft.current(now) {
+            self.recovered_at = self.recovered_at.filter(|(of, _)| *of == term);
+            let (_, index) = *self.recovered_at.get_or_insert((term, last.index));
+            if raft.progress().1 >= index {
+                return Some((self.assignments.recovered(started), Origin::Recovery));
+            }
+        }
+        let starts_alone = self.leader.is_none()
+            && opened + START_WITHOUT_LEADER <= now
+            && !std::mem::replace(&mut self.has_started_alone, true);
+        let all = || self.assignments.all().flat_map(|stream| stream.as_changes()).collect();
+        starts_alone.then(|| (all(), Origin::Unconfirmed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::stream;
+
+    fn names(assignments: &Assignments) -> Vec<&str> {
+        assignments.all().map(|it| it.assignment.name()).collect()
+    }
+
+    fn commit(meta: &mut Meta, index: u64, op: Op) {
+        let is_own = meta.begin_entry(Index(index));
+        meta.apply(op, is_own);
+        meta.end_entry();
+    }
+
+    fn recovered() -> Meta {
+        let mut meta = Meta::new(GroupId::new(1));
+        meta.follow(&[], Origin::Recovery);
+        meta
+    }
+
+    #[test]
+    fn proposals_count_as_planned_until_the_leader_steps_down() {
+        let mut meta = recovered();
+        meta.record_proposals(vec![Op::AssignStream(stream("S"))], [Index(1)].into_iter());
+        meta.record_proposals(vec![Op::AssignStream(stream("T"))], [Index(2)].into_iter());
+        commit(&mut meta, 1, Op::AssignStream(stream("S")));
+        assert_eq!((names(meta.assignments()), names(meta.planned())), (vec!["S"], vec!["S", "T"]));
+        meta.stop_leading();
+        assert_eq!((names(meta.planned()), meta.in_flight().len()), (vec!["S"], 0));
+    }
+
+    #[test]
+    fn a_forwarded_proposal_that_overtakes_leaves_no_trace_in_the_plan() {
+        let mut meta = recovered();
+        meta.record_proposals(vec![Op::AssignStream(stream("S"))], [Index(2)].into_iter());
+        commit(&mut meta, 1, Op::RemoveStream(stream("S")));
+        commit(&mut meta, 2, Op::AssignStream(stream("S")));
+        assert_eq!((names(meta.assignments()), names(meta.planned())), (vec!["S"], vec!["S"]));
+    }
+}

@@ -1,0 +1,307 @@
+//! The catch-ups and repairs that this shard serves from its stores; see [`super::catchup`].
+//!
+//! Invariant: each peer has at most one sender for a group, and the bytes in flight to it exceed
+//! its window by one message at most.
+
+use super::catchup::{COMMIT_INDEX, MAX_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS, SyncRequest};
+use super::repair;
+use super::streams::{StreamReplica, StreamReplicas};
+use crate::entries::stream::StreamOp;
+use crate::raft::Time;
+use crate::shard::context::Services;
+use crate::shard::exchange::Shared;
+use crate::shard::{ClusterContext, Settings, is_over_after};
+use bytes::Bytes;
+use jetstream::headers;
+use jetstream::shard::{ClientId, GroupId, Incoming, Level, Outgoing, Shard, Target};
+use jetstream::store::error::StoreError;
+use jetstream::store::filter::SubjectFilter;
+use jetstream::store::limits::Limits;
+use jetstream::store::message::StoredMessage;
+use jetstream::store::{Access, Lookup};
+use jetstream::stream::{ReplicatedMessage, StoreRules, Stream};
+use jetstream::types::StreamSequence;
+use std::collections::BTreeMap;
+
+/// How long the leader waits for the next acknowledgement.
+const SILENT_FOR: Time = Time::from_secs(30);
+/// Bytes that may be in flight to one replica, and the default limit for all replicas together.
+const WINDOW_BYTES: usize = 8 << 20;
+const ALL_WINDOWS_BYTES: usize = 32 << 20;
+/// The most catch-ups that one shard serves at a time.
+const MAX_SERVED: usize = 128;
+
+/// The catch-up of a replica on another server.
+struct CatchupSender {
+    group: GroupId,
+    peer: String,
+    inbox: Bytes,
+    next: StreamSequence,
+    last: StreamSequence,
+    /// The replica understands entries for runs of deleted sequences.
+    takes_ranges: bool,
+    takes_headers: bool,
+    /// The replica has asked this server for a repair, leader or not.
+    is_repair: bool,
+    in_flight: usize,
+    last_seen: Time,
+}
+
+/// A stored message as a catch-up carries it.
+fn entry_of(message: &StoredMessage, limits: Limits) -> StreamOp {
+    StreamOp::Message(ReplicatedMessage {
+        after: message.sequence().get(),
+        timestamp: message.timestamp(),
+        subject: message.subject_bytes(),
+        header: message.header_bytes(),
+        payload: message.payload_bytes(),
+        rules: Some(StoreRules { limits, ..StoreRules::default() }),
+        ..ReplicatedMessage::default()
+    })
+}
+
+/// The senders, by the subjects of their acknowledgements.
+#[derive(Default)]
+pub(crate) struct CatchupSenders {
+    senders: BTreeMap<String, CatchupSender>,
+}
+
+impl CatchupSenders {
+    /// Handles another replica's request for a catch-up or a repair.
+    pub fn start(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        streams: &StreamReplicas,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
+        let is_repair = subject.starts_with(repair::PREFIX);
+        let is_requested = |replica: &StreamReplica| match is_repair {
+            true => {
+                replica.group == request.group
+                    && replica.progress.is_open
+                    && replica.progress.snapshot.is_none()
+            }
+            false => replica.sync == subject && replica.leads.is_some(),
+        };
+        let Some((&group, replica)) = streams.iter().find(|(_, replica)| is_requested(replica))
+        else {
+            return;
+        };
+        let stream = cx.engine.stream(replica.stream);
+        let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
+        let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
+        // The replica asks again.
+        if stored < Some(request.last_seq.into())
+            || applied < request.min_applied
+            || message.reply.is_empty()
+        {
+            return;
+        }
+        let is_earlier =
+            |served: &CatchupSender| served.group == group && served.peer == request.peer;
+        self.stop(is_earlier, cx);
+        if self.senders.len() >= MAX_SERVED {
+            return;
+        }
+        let mut acks = "$JSC.ACK.".to_owned();
+        cx.random.append_name(8, &mut acks);
+        let system = &cx.settings.system_account;
+        cx.out.subscribe(system, group.client(), &format!("{acks}.*"), None, Target::Cluster);
+        let served = CatchupSender {
+            group,
+            peer: request.peer,
+            inbox: message.reply.clone(),
+            next: StreamSequence::new(request.first_seq.max(1)),
+            last: StreamSequence::new(request.last_seq),
+            takes_ranges: request.delete_ranges,
+            takes_headers: request.state_headers,
+            is_repair,
+            in_flight: 0,
+            last_seen: cx.time,
+        };
+        self.senders.insert(acks, served);
+        cx.shards.shared().catch_ups.set(cx.shard.index, self.senders.len());
+    }
+
+    /// Handles the acknowledgement of a message.
+    pub fn acknowledged(&mut self, subject: &str, message: &Incoming, cx: &mut ClusterContext<'_>) {
+        let Some((acks, size)) = subject.rsplit_once('.') else { return };
+        let Some(served) = self.senders.get_mut(acks) else { return };
+        served.last_seen = cx.time;
+        served.in_flight = served.in_flight.saturating_sub(size.parse().unwrap_or(0));
+        if !message.payload.is_empty() {
+            // The replica reports an error.
+            let inbox = served.inbox.clone();
+            self.stop(|served| served.inbox == inbox, cx);
+        }
+    }
+
+    /// How many sequences a replica on another server still has to fetch from this one.
+    pub fn lag(&self, group: GroupId, peer: &str) -> Option<u64> {
+        let mut served = self.senders.values();
+        let served = served.find(|served| served.group == group && served.peer == peer)?;
+        Some(served.last.next().get().saturating_sub(served.next.get()).max(1))
+    }
+
+    fn stop(&mut self, is_over: impl Fn(&CatchupSender) -> bool, cx: &mut ClusterContext<'_>) {
+        let system = &cx.settings.system_account;
+        self.senders.retain(|acks, served| {
+            if is_over(served) {
+                cx.out.unsubscribe(system, &format!("{acks}.*"), Target::Cluster);
+            }
+            !is_over(served)
+        });
+        cx.shards.shared().catch_ups.set(cx.shard.index, self.senders.len());
+    }
+
+    /// Whether [`CatchupSenders::send`] has something to send.
+    pub fn can_send(&self, streams: &StreamReplicas, services: &Services, engine: &Shard) -> bool {
+        if self.senders.is_empty() {
+            return false;
+        }
+        let window = window(&services.settings, services.shards.shared());
+        self.senders.values().any(|served| {
+            let replica = streams.get(&served.group);
+            served.next <= served.last
+                && served.in_flight <= window / 2
+                && replica.is_some_and(|replica| {
+                    served.may_use(replica) && engine.can_apply(replica.stream)
+                })
+        })
+    }
+
+    /// Sends a bounded batch of the messages that other replicas have requested.
+    pub fn send(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+        if self.senders.is_empty() {
+            return;
+        }
+        let (window, system) =
+            (window(cx.settings, cx.shards.shared()), &cx.settings.system_account);
+        let share = MAX_BYTES_PER_TURN / self.senders.len();
+        let mut failed = Vec::new();
+        for (acks, served) in &mut self.senders {
+            let replica = streams.get(&served.group).filter(|replica| served.may_use(replica));
+            let Some(replica) = replica.filter(|replica| cx.engine.can_apply(replica.stream))
+            else {
+                continue;
+            };
+            if served.next > served.last || served.in_flight > window / 2 {
+                continue;
+            }
+            let until = served.in_flight + share.min(window / 2);
+            let mut sent = 0;
+            while served.next <= served.last
+                && served.in_flight <= until
+                && !is_over_after(sent, cx.out)
+            {
+                let next = Access::Read(served.next);
+                if cx
+                    .with_stream(replica.stream, |it, cx| it.awaits_prefetch(next, cx))
+                    .unwrap_or(false)
+                {
+                    break;
+                }
+                let Some(stream) = cx.engine.replica(replica.stream) else { break };
+                let entry = match served.next_entry(stream) {
+                    Ok(entry) => entry,
+                    Err(error) => {
+                        let text =
+                            format!("Catchup for stream {} failed: {error}", replica.label());
+                        cx.out.log(Level::Warn, &text);
+                        failed.push(served.inbox.clone());
+                        break;
+                    }
+                };
+                let size = entry.len() + OVERHEAD;
+                let reply = format!("{acks}.{size}");
+                let mut header = Vec::new();
+                if served.takes_headers && served.next > served.last {
+                    let positions = serde_json::json!(stream.store().source_positions().export());
+                    headers::append(&mut header, SOURCE_POSITIONS, &positions.to_string());
+                    let commit = cx.groups.raft(served.group).map_or(0, |raft| raft.progress().0.0);
+                    headers::append(&mut header, COMMIT_INDEX, &commit.to_string());
+                }
+                let message = Outgoing {
+                    reply: reply.as_bytes(),
+                    header: &header,
+                    ..Outgoing::plain(&served.inbox, &entry)
+                };
+                cx.out.send(system, ClientId::API, message);
+                served.in_flight += size;
+                sent += 1;
+            }
+            if served.next > served.last {
+                cx.out.send(system, ClientId::API, Outgoing::plain(&served.inbox, b""));
+            }
+        }
+        self.stop(|served| failed.contains(&served.inbox), cx);
+    }
+
+    /// Stops the senders that are done, unheard, or no longer allowed to send.
+    pub fn stop_finished(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+        let now = cx.time;
+        let is_over = |served: &CatchupSender| {
+            let is_done = served.next > served.last && served.in_flight == 0;
+            is_done
+                || served.last_seen + SILENT_FOR <= now
+                || !(served.is_repair
+                    || streams.get(&served.group).is_some_and(StreamReplica::leads))
+        };
+        self.stop(is_over, cx);
+    }
+}
+
+/// The bytes that may be in flight to each replica.
+fn window(settings: &Settings, shared: &Shared) -> usize {
+    let all = match settings.max_catch_up_bytes {
+        0 => ALL_WINDOWS_BYTES,
+        configured => configured,
+    };
+    WINDOW_BYTES.min(all / shared.catch_ups.get().max(1))
+}
+
+impl CatchupSender {
+    /// Whether this server's replica may still be the source.
+    fn may_use(&self, replica: &StreamReplica) -> bool {
+        replica.leads.is_some() || self.is_repair
+    }
+
+    /// The next message, or the gap before it.
+    fn next_entry(&mut self, stream: &mut Stream) -> Result<Bytes, StoreError> {
+        let found = match stream.store().load_next(&SubjectFilter::All, self.next) {
+            Err(StoreError::CorruptMessage { .. }) if self.is_repair => {
+                let sequence = self.next;
+                self.next = sequence.next();
+                if stream.is_lost(sequence) {
+                    return Ok(repair::also_lost(sequence));
+                }
+                // The search found no message before a lost one.
+                let gap = StreamOp::Gap { first: sequence.get(), count: 1 };
+                return gap.encode().map_err(|error| StoreError::Other(error.to_string()));
+            }
+            found => found?,
+        };
+        let first = self.next.get();
+        let (op, count) = match found {
+            Lookup::Found(message) if message.sequence() == self.next => {
+                (entry_of(&message, stream.limits_in_force()), 1)
+            }
+            _ if !self.takes_ranges => (
+                StreamOp::Message(ReplicatedMessage {
+                    after: first,
+                    ..ReplicatedMessage::default()
+                }),
+                1,
+            ),
+            found => {
+                let end = found.found().map_or(self.last.next(), |message| message.sequence());
+                let count = end.min(self.last.next()).get().saturating_sub(first).max(1);
+                (StreamOp::Gap { first, count }, count)
+            }
+        };
+        self.next = StreamSequence::new(first.saturating_add(count));
+        op.encode().map_err(|error| StoreError::Other(error.to_string()))
+    }
+}

@@ -1,0 +1,101 @@
+//! The scrub: reads all replicas in the background, so that [`super::repair`] finds damage early.
+//!
+//! Invariant: one block is read at a time, no faster than [`Scrub::bytes_per_second`].
+
+use super::repair::RepairCounts;
+use super::streams::StreamReplicas;
+use crate::raft::Time;
+use crate::shard::ClusterContext;
+use jetstream::config::StorageType;
+use jetstream::shard::{GroupId, Level, StreamId};
+use jetstream::store::Scrubbed;
+use jetstream::store::error::StoreResult;
+use jetstream::types::StreamSequence;
+
+/// How fast a server reads all its replicas to find damage, and how fast it compares those it leads.
+#[derive(Clone, Copy, Debug)]
+pub struct Scrub {
+    /// The wait after the server's start.
+    pub first_after: Time,
+    /// The wait between two passes.
+    pub pause: Time,
+    /// The rate within a pass.
+    pub bytes_per_second: u64,
+}
+
+impl Default for Scrub {
+    fn default() -> Scrub {
+        let (first_after, pause) = (Time::from_secs(600), Time::from_secs(24 * 3_600));
+        Scrub { first_after, pause, bytes_per_second: 4 << 20 }
+    }
+}
+
+/// The scrub's position.
+#[derive(Default)]
+pub(crate) struct ScrubCursor {
+    /// The result of the last job, until the next check of the replicas.
+    outcome: Option<StoreResult<Option<Scrubbed>>>,
+    group: GroupId,
+    next: StreamSequence,
+    /// When the next block is read; unset before the first pass.
+    due: Option<Time>,
+}
+
+impl ScrubCursor {
+    /// Starts a job that reads and checks the next block of a replica, when one is due.
+    pub fn start(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+        let settings = cx.settings.scrub;
+        if cx.time < *self.due.get_or_insert(settings.first_after) {
+            return;
+        }
+        let is_on_disk = |stream: StreamId| {
+            cx.engine
+                .stream(stream)
+                .is_some_and(|stream| stream.config().storage == StorageType::File)
+        };
+        let next = streams.range(self.group..).find(|(_, replica)| is_on_disk(replica.stream));
+        let Some((&group, replica)) = next else {
+            *self = ScrubCursor { due: Some(cx.time + settings.pause), ..ScrubCursor::default() };
+            return;
+        };
+        if group != self.group {
+            (self.group, self.next) = (group, StreamSequence::ZERO);
+        }
+        if cx.with_stream(replica.stream, |it, cx| it.start_scrub(self.next, cx)).unwrap_or(false) {
+            self.due = Some(Time::MAX);
+        }
+    }
+
+    /// Handles the result of a scrub job.
+    pub fn end(
+        &mut self,
+        streams: &StreamReplicas,
+        repairs: &mut RepairCounts,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(scrubbed) = self.outcome.take() else { return };
+        self.due = Some(cx.time);
+        match scrubbed {
+            Ok(Some(block)) => {
+                let shards = cx.shard.stream_shards().len() as u64;
+                let rate = (cx.settings.scrub.bytes_per_second / shards).max(1);
+                self.due = Some(cx.time + Time::from_millis(block.bytes * 1_000 / rate));
+                self.next = block.next;
+                repairs.scrubbed_bytes += block.bytes;
+                return;
+            }
+            Ok(None) => {}
+            Err(error) => {
+                let label = streams.get(&self.group).map(|replica| replica.label());
+                let text = format!("Scrub of stream {} failed: {error}", label.unwrap_or_default());
+                cx.out.log(Level::Warn, &text);
+            }
+        }
+        (self.group, self.next) = (self.group.next(), StreamSequence::ZERO);
+    }
+
+    /// Keeps the result of a job for [`ScrubCursor::end`].
+    pub fn record(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
+        self.outcome = Some(outcome);
+    }
+}

@@ -1,0 +1,58 @@
+//! The two types that own a shard's parts stay small (ARCHITECTURE.md, "Where things are in a shard"):
+//! new state and new behaviour belong to one of the parts.
+
+use super::layers::{files, identifier};
+use std::path::Path;
+
+const MAX_FIELDS: usize = 25;
+const MAX_METHODS: usize = 150;
+const MAX_FILES: usize = 12;
+
+/// The lines one level inside the top-level blocks of formatted code whose first line `is_wanted`.
+fn members(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
+    let (mut found, mut is_inside) = (Vec::new(), false);
+    for line in text.lines() {
+        if line.starts_with(|first: char| first != ' ') {
+            is_inside = line.ends_with('{') && is_wanted(line);
+        } else if let Some(member) = line.strip_prefix("    ").filter(|_| is_inside) {
+            found.extend(member.starts_with(char::is_alphabetic).then_some(member));
+        }
+    }
+    found
+}
+
+/// The fields and the inherent methods of the type `name` in one file.
+fn count(text: &str, name: &str) -> (usize, usize) {
+    let is_named = |rest: &str| identifier(rest) == name;
+    let fields = members(text, |line| line.split("struct ").nth(1).is_some_and(is_named));
+    let methods = members(text, |line| line.strip_prefix("impl ").is_some_and(is_named));
+    (fields.len(), methods.iter().filter(|line| line.contains("fn ")).count())
+}
+
+#[test]
+fn the_types_of_a_shard_stay_within_their_limits() {
+    for (dir, name) in [("jetstream/src/shard", "Shard"), ("cluster/src/shard", "ClusterState")] {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
+        let (mut fields, mut methods, mut spread) = (0, 0, 0);
+        for (path, text) in files(&root) {
+            if !path.starts_with(root.join("tests")) && !path.ends_with("tests.rs") {
+                let (own_fields, own_methods) = count(&text, name);
+                fields += own_fields;
+                methods += own_methods;
+                spread += usize::from(own_methods > 0);
+            }
+        }
+        assert!((1..=MAX_FIELDS).contains(&fields), "{name} has {fields} fields");
+        assert!((1..=MAX_METHODS).contains(&methods), "{name} has {methods} methods");
+        assert!(spread <= MAX_FILES, "{name} has methods in {spread} files");
+    }
+}
+
+#[test]
+fn only_the_members_of_the_named_type_are_counted() {
+    let text = "pub struct A {\n    /// One.\n    a: u8,\n\n    pub b: u8,\n}\n\
+                struct AB {\n    c: u8,\n}\n\
+                impl A {\n    pub fn one(\n        &self,\n    ) {\n        fn inner() {}\n    }\n}\n\
+                impl AB {\n    fn other() {}\n}\n";
+    assert_eq!(count(text, "A"), (2, 1));
+}
