@@ -104,6 +104,37 @@ fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
     assert_eq!(cluster.client(0).fetch("S", "c").text(), "two");
 }
 
+/// The only copy of a stream was lost with a disk or with a removed server, and the log said nothing.
+#[test]
+fn the_log_tells_of_servers_that_come_and_go_and_of_streams_that_start_empty() {
+    let mut cluster = named_servers();
+    let mut client = cluster.client(0);
+    client.create_stream(stream("SHARED", 3));
+    client.create_stream(stream_on("ALONE", "S2"));
+    client.publish("ALONE", "lost");
+    cluster.settled_peers("SHARED", 3);
+    cluster.kill(2);
+    client.fill_stream("SHARED", 5);
+    cluster.launch(2);
+    cluster.wait_for_log(2, "stream 'A > SHARED': caught up with its leader at entry ");
+    client.wait_for_messages("ALONE", 1);
+    assert!(!cluster[2].log_lines().concat().contains("EMPTY"), "a restart loses nothing");
+
+    cluster.wipe(2);
+    cluster.launch(2);
+    let line = cluster.wait_for_log(2, "stream 'A > ALONE' is re-created EMPTY on S2: ");
+    assert!(line.contains("[ERR]"), "{line}");
+
+    let added = cluster.add("C0");
+    cluster.nodes[added].extra = "server_tags: [S2]".to_owned();
+    cluster.start_all();
+    cluster.wait_for_log(0, "JetStream cluster added server S3");
+    cluster.system(0).api_ok("SERVER.REMOVE", json!({ "peer": "S2" }));
+    cluster.wait_for_log(0, "JetStream cluster removed server S2");
+    let lost = "stream 'A > ALONE' is re-created EMPTY on S3: its messages were only on S2";
+    assert!(cluster.wait_for_log(0, lost).contains("[ERR]"));
+}
+
 /// A removed server stops its JetStream, and comes back empty.
 #[test]
 fn a_removed_server_gives_its_streams_up() {

@@ -233,6 +233,8 @@ fn a_removed_peer_is_replaced_and_the_consumers_follow() {
     let running = cluster.running();
     cluster.settled_on("S", |peers| peers == running);
     cluster.settled_on("S.c", |peers| peers == running);
+    cluster.wait_for_log(spare, &format!("stream 'A > S' removed peers: S{dead}"));
+    cluster.wait_for_log(spare, &format!("stream 'A > S' added peers: S{spare}"));
     assert_messages(&mut client, 6);
     take(&mut client, "c", 3);
 }

@@ -155,6 +155,8 @@ pub enum Notice {
     ElectedWithout(Vec<PeerId>),
     /// The member has recovered from the damage.
     Sound,
+    /// The member has fetched the entries that it lacked, up to this one.
+    CaughtUp(Index),
     /// The leader hears from too few members.
     LostQuorum,
     /// Too many entries are waiting to be committed or applied; the member accepts no more for now.

@@ -282,6 +282,7 @@ impl Raft {
             && follower.catch_up.as_ref().is_some_and(|catch_up| catch_up.target <= end)
         {
             follower.stop_catch_up(effects);
+            effects.notice(Notice::CaughtUp(end));
         }
         if record.entry.entries.is_empty()
             && let Some(reply) = reply
@@ -424,6 +425,7 @@ impl Raft {
             // The catch-up is complete. A Go leader steps down if asked for more than it has.
             if let Role::Follower(follower) = &mut self.role {
                 follower.stop_catch_up(effects);
+                effects.notice(Notice::CaughtUp(last));
             }
         } else if gap || stalled {
             let missing = follower.gap.map_or(Index(0), |(missing, _)| missing);

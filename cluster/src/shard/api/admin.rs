@@ -135,6 +135,8 @@ impl ClusterState {
 
     /// Heals streams and answers the request once the meta group has committed a server's removal.
     pub(crate) fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
+        let name = self.nodes.names(&[peer]);
+        cx.out.log(Level::Warn, &format!("JetStream cluster removed server {name}"));
         self.control.usage.forget_peer(peer, cx.engine);
         if self.meta.leads.is_some() {
             self.heal_streams(None, cx);

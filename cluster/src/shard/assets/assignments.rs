@@ -12,6 +12,7 @@ use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::raft::Time;
 use crate::shard::control::asset;
+use crate::shard::monitor::peer_changes;
 use crate::shard::{ClusterContext, ClusterState};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
@@ -509,6 +510,10 @@ impl ClusterState {
                 }
                 let (id, is_new) =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out)?;
+                let is_restart = self.meta.is_starting && created.to_timestamp() < self.since;
+                if is_new && !is_replica && is_restart {
+                    peer_changes::log_recreated(new, &self.settings.server_name, cx.out);
+                }
                 if !is_new && !is_replica {
                     let assigned = self.meta.assignments().stream(account, new.name());
                     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();

@@ -9,6 +9,8 @@ pub(crate) mod traffic_account;
 pub(crate) mod unapplied;
 
 use super::is_over_after;
+use crate::meta::convergence::Asset;
+use crate::meta::nodes::Nodes;
 use crate::raft::storage::{GroupLog, Journal, LogJob, LogOptions};
 use crate::raft::types::{
     AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogEvent, LogRead, PeerId, Record,
@@ -68,6 +70,8 @@ pub(super) enum GroupEvent {
     Leader(Option<PeerId>),
     /// The group has removed this server.
     Removed,
+    /// Something to log about the group of this name, with [`notify`].
+    Notice(String, Notice),
 }
 
 struct Group {
@@ -948,7 +952,7 @@ impl Groups {
                 return out.unsubscribe(&group.account, &subject, Target::Group(id));
             }
             Event::Removed => GroupEvent::Removed,
-            Event::Notice(notice) => return notify(&name, &notice, out),
+            Event::Notice(notice) => GroupEvent::Notice(name, notice),
             Event::Closed(reason) if group.log.failure().is_some_and(StoreError::is_passing) => {
                 let text = format!("RAFT [{name}] cannot write its log, and tries again: {reason}");
                 self.record_failure(id, &text, out);
@@ -1092,17 +1096,21 @@ fn send(account: &str, id: GroupId, group: &Group, message: &Outgoing, out: &mut
     }
 }
 
-fn notify(group: &str, notice: &Notice, out: &mut dyn Host) {
-    let names = |peers: &[PeerId]| {
-        let names: Vec<String> = peers.iter().map(ToString::to_string).collect();
-        names.join(", ")
-    };
+/// Logs a notice of a group, which replicates `asset` unless it is the meta group.
+pub(super) fn notify(
+    group: &str,
+    asset: Option<&Asset>,
+    notice: &Notice,
+    nodes: &Nodes,
+    out: &mut dyn Host,
+) {
+    let names = |peers: &[PeerId]| nodes.names(peers);
     let (level, text) = match notice {
         Notice::SameId => {
             (Level::Error, "another server has this server's name: names must differ".to_owned())
         }
         Notice::Diverged { at, leader } => {
-            let leader = leader.map(|leader| leader.to_string()).unwrap_or_default();
+            let leader = names(leader.as_slice());
             let text = format!(
                 "the log of leader {leader} lacks entries that were confirmed (at {at:?}): nothing is taken from it"
             );
@@ -1129,6 +1137,11 @@ fn notify(group: &str, notice: &Notice, out: &mut dyn Host) {
         Notice::Sound => {
             (Level::Info, "the log is up to date, and this server votes in full".to_owned())
         }
+        // A server may have thousands of consumers, and each lacks a few entries after a restart.
+        Notice::CaughtUp(_) if asset.is_some_and(|asset| asset.consumer.is_some()) => return,
+        Notice::CaughtUp(index) => {
+            (Level::Info, format!("caught up with its leader at entry {}", index.0))
+        }
         Notice::LostQuorum => (Level::Warn, "lost quorum, stepped down".to_owned()),
         Notice::Overrun => {
             let text = "more is agreed on than can be applied: waits until that has changed";
@@ -1138,5 +1151,6 @@ fn notify(group: &str, notice: &Notice, out: &mut dyn Host) {
             (Level::Warn, format!("a message claims the impossible term {}", term.0))
         }
     };
-    out.log(level, &format!("RAFT [{group}] {text}"));
+    let asset = asset.map(|asset| format!("{asset}: ")).unwrap_or_default();
+    out.log(level, &format!("RAFT [{group}] {asset}{text}"));
 }

@@ -175,7 +175,11 @@ impl ClusterState {
     pub(crate) fn server_added(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         if self.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
             self.control.servers.newcomers.insert(peer);
-        } else if self.meta.leads.is_some() {
+            return;
+        }
+        let name = self.nodes.names(&[peer]);
+        cx.out.log(Level::Info, &format!("JetStream cluster added server {name}"));
+        if self.meta.leads.is_some() {
             self.heal_streams(Some(peer), cx);
         }
     }

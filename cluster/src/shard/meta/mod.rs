@@ -234,6 +234,10 @@ impl ClusterState {
     }
 
     pub(super) fn events(&mut self, id: GroupId, events: GroupEvent, cx: &mut ClusterContext<'_>) {
+        if let GroupEvent::Notice(group, notice) = &events {
+            let asset = self.control.assets.get(id).map(|running| &running.asset);
+            return super::groups::notify(group, asset, notice, &self.nodes, cx.out);
+        }
         if id == self.meta.id {
             return self.on_meta_event(events, cx);
         }
@@ -288,7 +292,7 @@ impl ClusterState {
                 cx.out.log(Level::Info, &format!("JetStream cluster {text}"));
             }
             // The removal is handled when its entry is applied.
-            GroupEvent::Removed => {}
+            GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail_meta(error, cx),
         }
     }
@@ -383,12 +387,13 @@ impl ClusterState {
         self.meta.record_change(cx.time);
     }
 
-    fn apply_op(&mut self, op: Op, is_own: bool, cx: &ClusterContext<'_>) {
+    fn apply_op(&mut self, op: Op, is_own: bool, cx: &mut ClusterContext<'_>) {
         if let Some(planned) = self.meta.proposed.as_mut().filter(|_| !is_own) {
             planned.apply(op.clone());
             self.meta.is_proposed_stale |= !self.meta.in_flight.is_empty();
         }
         let changes = self.meta.assignments.apply(op);
+        super::monitor::peer_changes::log(&changes, &self.nodes, cx.out);
         self.distribute(&changes, Origin::Log, cx);
     }
 

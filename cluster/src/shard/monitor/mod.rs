@@ -3,5 +3,6 @@
 pub(crate) mod advisories;
 pub(crate) mod health;
 pub(crate) mod info;
+pub(crate) mod peer_changes;
 pub(crate) mod reports;
 pub(crate) mod usage;

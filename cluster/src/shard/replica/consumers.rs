@@ -136,7 +136,7 @@ impl ClusterState {
             }
             GroupEvent::Leader(leader) => replica.leader = leader,
             // The assignment decides whether the replica is removed.
-            GroupEvent::Removed => {}
+            GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail_consumer(number, error, cx),
         }
     }

@@ -200,7 +200,7 @@ impl ClusterState {
                 }
             }
             // The assignment decides whether the replica is removed.
-            GroupEvent::Removed => {}
+            GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail_replica(id, error, cx),
         }
     }
