@@ -208,7 +208,7 @@ impl Server {
         let mut certificates = CertificateFiles::default();
         loop {
             let now = Instant::now();
-            self.monitor.history.record(now, totals(self).0);
+            self.monitor.history.record(now, totals(self).1);
             self.monitor.status.tidy(now);
             certificates.follow(self);
             if self.lifetime.sleep_unless_stopped(history::INTERVAL) {

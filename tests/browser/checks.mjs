@@ -6,12 +6,14 @@ import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 import puppeteer from "puppeteer-core";
+import { checkCluster } from "./cluster.mjs";
 import { checkWebSocket } from "./websocket.mjs";
 
 const DEADLINE_MS = 30_000;
 const dir = mkdtempSync(path.join(os.tmpdir(), "status-page-"));
 let passed = 0;
 let failed = 0;
+let started = 0;
 
 async function check(name, test) {
   try {
@@ -30,7 +32,7 @@ function ensure(holds, what) {
 
 // The server, and the ports that its log names.
 function start(config) {
-  const file = path.join(dir, "server.conf");
+  const file = path.join(dir, `server-${started++}.conf`);
   writeFileSync(file, `listen: "127.0.0.1:-1"\nhttp: "127.0.0.1:-1"\n${config}\n`);
   const server = spawn(process.env.NATS_SERVER_BIN, ["-c", file], { stdio: ["ignore", "ignore", "pipe"] });
   return new Promise((resolve, reject) => {
@@ -46,6 +48,7 @@ function start(config) {
         server,
         clients: port("Listening for client connections"),
         monitor: port("Starting http monitor"),
+        leafnodes: port("Listening for leafnode connections"),
         websocket: port("Listening for websocket clients"),
       });
     });
@@ -90,32 +93,32 @@ page.on("request", (request) => {
     elsewhere.push(request.url());
   }
 });
-const text = (id) => page.$eval(`#${id}`, (element) => element.textContent);
-
-const rows = (id) => page.$$eval(`#${id} li`, (all) => all.map((row) => row.textContent));
+const text = (selector) => page.$eval(selector, (element) => element.textContent);
+const firstRow = (id) => page.$$eval(`#${id} tbody tr:first-child td`, (all) => all.map((cell) => cell.textContent));
 
 await check("the page shows live figures", async () => {
   await page.goto(`${origin}/nats`);
-  await page.waitForFunction(() => document.getElementById("state").textContent === "live");
-  ensure((await text("name")) === "NATS server", "no id for a name");
-  ensure((await text("connections")) === "1", "one connection");
-  ensure(/\d/.test(await text("memory")), "memory");
-  await page.waitForFunction(() => /[1-9].*\/s/.test(document.getElementById("in_msgs").textContent));
+  await page.waitForFunction(() => document.getElementById("state").textContent === "Healthy");
+  ensure((await text("#name")) === "NATS server", "no id for a name");
+  const [, , connections, , , , memory] = await firstRow("servers");
+  ensure(connections === "1", "one connection");
+  ensure(/\d/.test(memory), "memory");
+  await page.waitForFunction(() => /[1-9].*\/s/.test(document.querySelector("#in b").textContent));
 });
 
 await check("who causes the load is seen at once, with a name that is shown as text", async () => {
-  const [first] = await rows("clients");
-  ensure(first.startsWith("busy <b>client</b>"), first);
-  ensure(/publishes [\d.]+K?\/s/.test(first) && /receives [\d.]+K?\/s/.test(first), first);
+  const [name, , share, publishes, receives] = await firstRow("clients");
+  ensure(name.startsWith("busy <b>client</b>") && share === "100 %", `${name}: ${share}`);
+  ensure([publishes, receives].every((rate) => /^[1-9][\d.]*k?\/s/.test(rate)), `${publishes}, ${receives}`);
 });
 
 await check("the consumer that is behind is seen, and why", async () => {
-  await page.waitForFunction(() => /waiting/.test(document.getElementById("consumers").textContent));
-  const [first] = await rows("consumers");
-  ensure(/^S \u203a late\d/.test(first) && first.includes("nobody asks for messages"), first);
-  const [stream] = await rows("streams");
-  ensure(/^S\d/.test(stream) && stream.includes("1 consumer"), stream);
-  ensure(/[1-9]/.test(await text("stored")), "what is stored");
+  await page.waitForFunction(() => /no client asks for messages/.test(document.getElementById("consumers").textContent));
+  const consumer = (await firstRow("consumers")).join("|");
+  ensure(/^late\|S\|Stalled.*\|[1-9][\d,]*\|0\|0\|0\/s$/.test(consumer), consumer);
+  const stream = (await firstRow("streams")).join("|");
+  ensure(/^S\|\$G\|OK\|[1-9].*\|1$/.test(stream), stream);
+  ensure(/[1-9]/.test(await text("#total-stored b")), "what is stored");
 });
 
 await check("a page that is opened later has a past to show", async () => {
@@ -125,12 +128,12 @@ await check("a page that is opened later has a past to show", async () => {
     // A fast machine comes here before the server has a second point to tell of.
     await later.waitForFunction(() => {
       const heights = (id) => {
-        const points = document.getElementById(id).getAttribute("points") || "";
+        const points = document.querySelector(`polyline.${id}`)?.getAttribute("points") ?? "";
         return points.split(" ").map((point) => parseFloat(point.split(",")[1]));
       };
-      const [highIn, highOut] = ["line_in", "line_out"].map((id) => Math.min(...heights(id)));
+      const [highIn, highOut] = ["in", "out"].map((id) => Math.min(...heights(id)));
       // Both lines have one scale: the one with more reaches the top, the other does not.
-      return heights("line_in").length >= 2 && Math.min(highIn, highOut) === 2 && highIn !== highOut;
+      return heights("in").length >= 2 && Math.min(highIn, highOut) === 2 && highIn !== highOut;
     }, { timeout: DEADLINE_MS });
   } finally {
     // Left open it would keep the first page in the background, where nothing is drawn.
@@ -149,9 +152,10 @@ await check("links lead to the documents", async () => {
 
 await check("the page fits a phone", async () => {
   await page.setViewport({ width: 360, height: 740, isMobile: true, hasTouch: true });
+  await page.waitForSelector("#in b");
   const wide = await page.evaluate(() => document.documentElement.scrollWidth);
   ensure(wide <= 360, `${wide} pixels`);
-  const size = await page.$eval("#connections", (b) => parseFloat(getComputedStyle(b).fontSize));
+  const size = await page.$eval("#in b", (b) => parseFloat(getComputedStyle(b).fontSize));
   ensure(size >= 14, `${size} pixels high`);
 });
 
@@ -164,9 +168,10 @@ await check("nothing failed, and nobody else was asked", async () => {
 await check("a server that stops is told of", async () => {
   stop();
   server.kill();
-  await page.waitForFunction(() => document.getElementById("state").className === "bad");
+  await page.waitForFunction(() => document.querySelector("#state.bad") && document.querySelector("#view.stale"));
 });
 
+await checkCluster({ check, ensure, start, browser, dir, deadline: DEADLINE_MS });
 await checkWebSocket({ check, ensure, start, browser, dir });
 
 await browser.close();

@@ -63,21 +63,26 @@ fn the_status_page_is_told_which_consumer_is_behind_and_who_publishes() {
         request(&mut wire, "S", "hello");
     }
     let page = server.monitor("/statusz");
-    assert_eq!((&page["name"], &page["healthy"]), (&"".into(), &true.into()));
-    let storage = &page["jetstream"];
-    assert_eq!((&storage["behind_count"], &storage["messages"]), (&1.into(), &5.into()));
-    let late = &storage["shown_consumers"][0];
+    assert_eq!((&page["level"], &page["totals"]["servers"]), (&"ok".into(), &1.into()));
+    let totals = &page["totals"];
+    assert_eq!((&totals["consumers_behind"], &totals["messages"]), (&1.into(), &5.into()));
+    let late = &page["consumers"]["rows"][0];
     assert_eq!((&late["stream"], &late["name"]), (&"S".into(), &"late".into()));
-    assert_eq!((&late["pending"], &late["asked"]), (&5.into(), &false.into()));
-    let stream = &storage["shown_streams"][0];
-    assert_eq!((&stream["max_messages"], &stream["behind"]), (&10.into(), &5.into()));
-    // Rates are those between two looks.
+    assert_eq!((&late["figures"]["pending"], &late["state"]), (&5.into(), &"behind".into()));
+    assert_eq!(late["settings"]["durable"], true);
+    assert_eq!(page["streams"]["rows"][0]["settings"]["max_messages"], 10);
+    assert!(!page.to_string().contains("hello"), "no payloads");
+    // Rates are those between two samples.
+    assert!(late["figures"]["rate"].is_null(), "{late}");
     let page = wait_until("a rate", || {
         request(&mut wire, "S", "hello");
-        let publishes =
-            |page: &serde_json::Value| page["clients"][0]["rates"][0].as_f64() > Some(0.0);
-        Some(server.monitor("/statusz")).filter(publishes)
+        let grows = |page: &serde_json::Value| {
+            page["streams"]["rows"][0]["figures"]["rate"].as_f64() > Some(0.0)
+                && page["clients"][0]["rates"][0].as_f64() > Some(0.0)
+        };
+        Some(server.monitor("/statusz")).filter(grows)
     });
+    assert_eq!(page["consumers"]["rows"][0]["state"], "stalled");
     let [first, second] = [0, 1].map(|n| &page["clients"][n]);
     assert_eq!((&first["name"], &first["account"]), (&"publisher".into(), &"$G".into()));
     assert_eq!((&second["name"], second["share"].as_f64()), (&"quiet".into(), Some(0.0)));

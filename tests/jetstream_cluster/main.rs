@@ -24,5 +24,6 @@ mod monitoring;
 mod mqtt;
 mod operator;
 mod peers;
+mod status_page;
 mod super_cluster;
 mod traffic;

@@ -1,4 +1,4 @@
-//! What `/jsz`, `/raftz`, `/varz`, `STATSZ`, the metrics and the status page show of a cluster.
+//! What `/jsz`, `/raftz`, `/varz`, `STATSZ` and the metrics show of a cluster.
 
 use crate::harness::{Client, Cluster, eventually};
 use crate::health::wait_until_healthy;
@@ -196,7 +196,7 @@ fn sample(metrics: &str, name: &str, labels: &[&str]) -> Option<f64> {
 }
 
 #[test]
-fn metrics_and_the_status_page_show_a_replica_that_is_missing() {
+fn metrics_show_a_replica_that_is_missing() {
     let mut cluster = busy_cluster();
     let leader = cluster.stream_leader("S");
     let lost = cluster.other_than(&[leader, cluster.meta_leader()]);
@@ -235,19 +235,6 @@ fn metrics_and_the_status_page_show_a_replica_that_is_missing() {
             && sample(&metrics, "jetstream_cluster_streams_degraded", &[]) == Some(1.0);
         shows.then_some(()).ok_or(metrics)
     });
-    for n in [leader, follower] {
-        let status =
-            document(&cluster, n, "/statusz", |status| status["cluster"]["degraded_count"] == 1);
-        let (shown, degraded) = (&status["cluster"], &status["cluster"]["degraded"][0]);
-        assert_eq!(names(&shown["servers"]), ["S0", "S1", "S2"]);
-        assert_eq!(
-            json!([shown["servers"][lost]["offline"], shown["servers"][n]["own"]]),
-            json!([true, true])
-        );
-        assert_eq!(shown["leader"], format!("S{}", cluster.meta_leader()));
-        let facts = ["name", "leader", "offline", "unavailable"].map(|key| &degraded[key]);
-        assert_eq!(json!(facts), json!(["S", format!("S{leader}"), [lost_name], false]));
-    }
     cluster.launch(lost);
     eventually("no lag", || {
         let metrics = cluster[leader].monitor_text("/metrics");

@@ -15,9 +15,10 @@ use crate::base::json;
 use crate::services::server::ServerServices;
 use parser::compat::quote::quoted;
 use serde::Serialize;
+use std::sync::Arc;
 
 /// Answers a request.
-pub fn respond(server: &ServerServices, request: &Request) -> Response {
+pub fn respond(server: &Arc<ServerServices>, request: &Request) -> Response {
     let base_path = normalize_base_path(&server.options().http_base_path);
     let endpoint = match request.resolve(&base_path) {
         Resolution::Endpoint(endpoint) => endpoint,
@@ -29,7 +30,7 @@ pub fn respond(server: &ServerServices, request: &Request) -> Response {
 
 /// The reply of an endpoint, or the text of a 400.
 fn document(
-    server: &ServerServices,
+    server: &Arc<ServerServices>,
     endpoint: &str,
     request: &Request,
     base_path: &str,
@@ -91,7 +92,7 @@ fn document(
             count(Counted::Healthz);
             health(server, query)
         }
-        "/statusz" => Ok(Response::json(Status::Ok, statusz::statusz(server))),
+        "/statusz" => statusz::statusz(server, query),
         "/ipqueuesz" => {
             let all = parameters::bool(query, "all")?;
             let queues = queues::queues(server, all, query.get("queues"), false);

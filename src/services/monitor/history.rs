@@ -1,4 +1,4 @@
-//! The traffic of the last minutes: the status page shows it as soon as it is opened.
+//! The client traffic of the last minutes: the status page shows it as soon as it is opened.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;

@@ -5,7 +5,8 @@ use crate::services::server::ServerServices;
 use cluster::shard::MetaReport;
 use jetstream::api::level::API_LEVEL;
 use jetstream::config::StorageType;
-use jetstream::shard::{Commit, Totals};
+use jetstream::disk::{Disk, RealDisk};
+use jetstream::shard::Commit;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -173,8 +174,7 @@ pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
     server.jetstream().filter(|handle| handle.is_enabled())
 }
 
-/// The totals over all accounts; zero if JetStream is too busy to answer.
-pub fn totals(handle: &Handle) -> Totals {
-    let shards = handle.call_all(|engine, _, _| engine.engine().totals()).unwrap_or_default();
-    shards.into_iter().fold(Totals::default(), Totals::with_shard)
+/// The bytes that can still be written to the file system of the store, if it tells.
+pub fn free_disk(handle: &Handle) -> Option<u64> {
+    RealDisk.free_bytes(&handle.settings().store_dir)
 }

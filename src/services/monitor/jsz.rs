@@ -95,7 +95,7 @@ pub struct Jsz {
     #[serde(skip_serializing_if = "Option::is_none")]
     meta_cluster: Option<MetaReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    account_details: Vec<AccountDetail>,
+    pub(super) account_details: Vec<AccountDetail>,
     total: usize,
 }
 

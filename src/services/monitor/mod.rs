@@ -38,7 +38,6 @@ pub mod request;
 pub mod response;
 pub mod root;
 pub mod service;
-mod status_cluster;
 pub mod statusz;
 pub mod subsz;
 pub mod usage;
@@ -82,7 +81,7 @@ pub struct Monitor {
     pub usage: usage::Usage,
     /// The traffic of the last minutes.
     pub history: history::History,
-    /// What the status page showed last.
+    /// The figures of the status page.
     pub status: statusz::Status,
     /// The port, once it is served.
     pub port: OnceLock<service::Port>,

@@ -72,7 +72,7 @@ fn spawn_threads(
     Ok(sender)
 }
 
-fn work(server: &ServerServices, jobs: &Mutex<Receiver<Job>>) {
+fn work(server: &Arc<ServerServices>, jobs: &Mutex<Receiver<Job>>) {
     loop {
         // One thread waits for a job while it holds the lock; the others wait for the lock.
         let Ok((request, done)) = jobs.lock().recv() else { return };

@@ -86,13 +86,21 @@ mod tests {
     #[test]
     fn the_script_finds_what_it_sets_and_loads_nothing_from_elsewhere() {
         let page = text("/");
-        for call in ["set(\"", "at(\"", "list(\""] {
-            for id in SCRIPT.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {
-                assert!(page.contains(&format!("id=\"{id}\"")), "{id}");
-            }
+        let ids = SCRIPT.split("byId(\"").skip(1).filter_map(|rest| rest.split('"').next());
+        let ids: Vec<&str> = ids.collect();
+        assert!(ids.contains(&"view"));
+        for id in ids {
+            assert!(page.contains(&format!("id=\"{id}\"")), "{id}");
         }
         for elsewhere in ["src=", "@import", "url(", "href=\"//"] {
             assert!(!page.contains(elsewhere), "{elsewhere}");
+        }
+    }
+
+    #[test]
+    fn the_script_never_parses_text_as_markup() {
+        for parser in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
+            assert!(!SCRIPT.contains(parser), "{parser}");
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! * [`events`]: what is published, as JSON structures;
 //! * [`ocsp`]: events about rejected certificates;
+//! * [`outgoing`]: requests that other threads send to other servers;
 //! * [`remote_servers`]: what other servers report;
 //! * [`requests`]: decoding and filtering of requests;
 //! * [`services`]: the replies, most of them the documents of [`crate::services::monitor`];
@@ -18,6 +19,7 @@
 pub mod events;
 mod heartbeat;
 pub mod ocsp;
+mod outgoing;
 mod remote_servers;
 pub mod requests;
 pub mod services;
@@ -42,12 +44,15 @@ use crate::services::server::ServerServices;
 use ::sublist::Matches;
 use events::Ended;
 use ocsp::OcspEvent;
+use outgoing::OutgoingRequest;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
+
+pub use outgoing::PendingReply;
 
 /// The maximum number of events queued for the thread; more are dropped and counted. The thread drains them faster than
 /// connections can come and go, unless it is starved.
@@ -83,6 +88,8 @@ pub(crate) enum Command {
     LameDuck,
     /// A profile is done.
     Profiled(Box<Profiled>),
+    /// Send a request to another server.
+    Request(Box<OutgoingRequest>),
     /// Announce the end; the sender is dropped when that is done.
     Shutdown(mpsc::Sender<()>),
 }
@@ -199,6 +206,15 @@ impl System {
     /// Broadcasts the server's statistics, after tags, metadata or JetStream have changed.
     pub fn send_stats(&self) {
         self.leave(Command::Statsz);
+    }
+
+    /// Sends a request to a service (`VARZ`, `JSZ`, …) of the server with that id, which has until `deadline` to reply.
+    /// The caller must bound the number of its pending requests.
+    pub fn request(&self, id: &str, service: &str, body: &str, deadline: Instant) -> PendingReply {
+        let subject = format!("$SYS.REQ.SERVER.{id}.{service}");
+        let (request, reply) = OutgoingRequest::new(subject, body.to_owned(), deadline);
+        self.leave(Command::Request(Box::new(request)));
+        reply
     }
 
     /// Announces lame duck mode.

@@ -178,7 +178,7 @@ impl SystemThread<'_> {
         let reply = format!("$SYS._INBOX_.{}", self.server().info().server_id);
         let stamp = self.stamp();
         let body = serde_json::json!({ "server": stamp, "acc": account }).to_string();
-        self.ask(subject.as_bytes(), reply.as_bytes(), body.as_bytes());
+        self.ask(subject.as_bytes(), reply.as_bytes(), b"", body.as_bytes());
     }
 
     /// Responds with the number of subscribers on all servers; `found` is the local count.
@@ -193,15 +193,13 @@ impl SystemThread<'_> {
         if left == 0 || self.others.counts.len() >= MAX_COUNTS {
             return self.send(reply, found.to_string().as_bytes());
         }
-        let server = self.server();
-        let hash = crate::base::identity::node_hash(&server.info().server_name);
-        let inbox = format!("$SYS._INBOX.{hash}.{}", server.random_text(8));
+        let inbox = self.new_inbox();
         let queue = data_encoding::BASE64.encode(queue.as_bytes());
         let question = SubscriberQuery { acc: &account.name, subject, queue: &queue };
         // Plain structures in memory always serialise.
         let body = crate::base::json::to_vec(&question).unwrap_or_default();
         let deadline = Instant::now() + COUNT_TIME;
-        self.ask(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), &body);
+        self.ask(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), b"", &body);
         self.others.counts.push(Count { inbox, reply: reply.to_vec(), found, left, deadline });
     }
 

@@ -134,6 +134,9 @@ impl Options {
     }
 }
 
+/// Options of `VARZ`. The reference has none, and ignores this one.
+pub const VARZ: [Field; 1] = [("status_page", Kind::Bool)];
+
 /// Options of `CONNZ`.
 pub const CONNZ: [Field; 12] = [
     ("ConnzOptions.sort", Kind::Text),

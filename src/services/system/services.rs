@@ -25,7 +25,7 @@ use crate::services::monitor::healthz::{HealthzOptions, healthz};
 use crate::services::monitor::jsz::{JszOptions, RequestedDetails, jsz, jsz_of_account};
 use crate::services::monitor::parameters::Subscriptions;
 use crate::services::monitor::subsz::{SubszOptions, subsz};
-use crate::services::monitor::{debug, links, queues, raftz, varz};
+use crate::services::monitor::{debug, links, queues, raftz, statusz, varz};
 use crate::services::operator::updates;
 use crate::services::profile::runtime_profiles::Named;
 use crate::services::server::ServerServices;
@@ -413,7 +413,13 @@ impl Request<'_> {
     fn outcome(&self, service: Service) -> Outcome {
         let server = &self.server;
         match service {
-            Service::Varz => self.with("VarzEventOptions", &[], |_| data(&varz::varz(server))),
+            Service::Varz => self.with("VarzEventOptions", &requests::VARZ, |o| {
+                if o.switch("status_page") {
+                    data(&statusz::extended_varz(server))
+                } else {
+                    data(&varz::varz(server))
+                }
+            }),
             Service::Subsz => self.subsz(None),
             Service::Connz => self.connz(None),
             Service::Routez => self.with("RoutezEventOptions", &requests::ROUTEZ, |o| {
@@ -557,7 +563,10 @@ pub(super) fn serve(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
     let request = Request { message, server: speaker.server().clone() };
     match service {
         Service::LeafnodeElsewhere => {}
-        Service::Answer => speaker.replied(message),
+        Service::Answer => {
+            speaker.requests.replied(message);
+            speaker.replied(message);
+        }
         Service::ConnectionsElsewhere => speaker.reported_connections(message),
         Service::StatsElsewhere => speaker.reported_stats(message),
         Service::Goodbye => speaker.told_goodbye(message),

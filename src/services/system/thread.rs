@@ -7,11 +7,13 @@ use super::events::{
     leafnode_subject, server_subject,
 };
 use super::heartbeat::Heartbeat;
+use super::outgoing::{self, OutgoingRequests};
 use super::remote_servers::RemoteServers;
 use super::services;
 use super::stats::Schedule;
 use super::tracing;
 use super::{Command, Profiled, System};
+use crate::base::identity::node_hash;
 use crate::base::identity::nuid::Nuid;
 use crate::base::json;
 use crate::core::account::Account;
@@ -37,6 +39,8 @@ pub(super) struct SystemThread<'a> {
     pub schedule: Schedule,
     /// What is known of other servers.
     pub others: RemoteServers,
+    /// The requests of other threads that wait for replies.
+    pub requests: OutgoingRequests,
     /// This server has announced lame duck mode.
     leaving: bool,
 }
@@ -62,10 +66,16 @@ impl SystemThread<'_> {
         self.system.clone()
     }
 
+    /// A new reply subject that this thread is subscribed to.
+    pub fn new_inbox(&self) -> String {
+        let hash = node_hash(&self.server.info().server_name);
+        format!("$SYS._INBOX.{hash}.{}", self.server.random_text(8))
+    }
+
     /// Publishes a request in the system account.
-    pub fn ask(&mut self, subject: &[u8], reply: &[u8], body: &[u8]) {
-        tracing::sent(self.context.server(), subject, b"", body);
-        let message = Outgoing { subject, reply, body, ..Outgoing::default() };
+    pub fn ask(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
+        tracing::sent(self.context.server(), subject, header, body);
+        let message = Outgoing { subject, reply, header, body };
         self.context.publisher.publish(self.system.client(), &message);
     }
 
@@ -217,6 +227,12 @@ impl SystemThread<'_> {
             }
             Command::Statsz => self.broadcast_stats(),
             Command::Profiled(done) => services::reply_with_profile(self, &done),
+            Command::Request(request) => {
+                let inbox = self.new_inbox();
+                let (subject, body) = (request.subject.as_bytes(), request.body.as_bytes());
+                self.ask(subject, inbox.as_bytes(), outgoing::HEADER, body);
+                self.requests.add(inbox, *request, Instant::now());
+            }
             Command::LameDuck => {
                 self.announce("LAMEDUCK");
                 self.leaving = true;
@@ -264,6 +280,7 @@ pub(super) fn run(
         ids: Nuid::new(Box::new(random)),
         schedule: Schedule::new(now),
         others: RemoteServers::new(now),
+        requests: OutgoingRequests::default(),
         leaving: false,
     };
     let mut heartbeat = Heartbeat::new(now);

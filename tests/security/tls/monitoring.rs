@@ -86,7 +86,9 @@ fn the_days_a_certificate_has_left_are_told() {
     let server = Server::start(&format!(
         "http: \"127.0.0.1:-1\"\ntls {{ cert_file: {cert:?}, key_file: {key:?} }}"
     ));
-    assert_eq!(server.monitor("/statusz")["certificate_days"], DAYS);
+    let status = server.monitor("/statusz");
+    assert_eq!(status["servers"]["rows"][0]["figures"]["certificate_days"], DAYS);
+    assert!(status["alerts"][0]["text"].to_string().contains("expires in 20 d"), "{status}");
     let line = server.wait_for_log("Starting http monitor on ");
     let mut monitor = open(line.rsplit(' ').next().and_then(|a| a.parse().ok()).unwrap());
     monitor.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();

@@ -1,11 +1,13 @@
 //! What monitoring shows of the cluster: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the streams that the
-//! status page warns of.
+//! metrics count as degraded.
 //!
 //! Every report is this server's view. Only a group's leader knows the progress of the other members.
 
+use crate::meta::Assignments;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
+use crate::meta::nodes::Nodes;
 use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
 use crate::shard::control::asset;
@@ -172,6 +174,14 @@ impl ServerShard {
     pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
         let cluster = self.meta_shard()?;
         Some(cluster.meta_report(now.saturating_since(cluster.since)))
+    }
+
+    /// The assignments of the whole cluster, the known servers, and the members of the meta group; `None` on any shard
+    /// but the meta shard. The assignments are shared, not copied.
+    pub fn meta_state(&self) -> Option<(Assignments, Nodes, Vec<PeerId>)> {
+        let cluster = self.meta_shard()?;
+        let members = cluster.meta_members().to_vec();
+        Some((cluster.meta.assignments().clone(), cluster.nodes.clone(), members))
     }
 
     /// A value that is cheap to compute and changes with the main figures of [`ServerShard::meta_report`].

@@ -1,0 +1,528 @@
+//! The rows of streams and consumers.
+//!
+//! The assignments say what exists and where, so an asset has a row even if all of its servers are down. Its figures
+//! come only from the server that reports itself as its leader: a follower does not know a consumer's backlog, or how
+//! far the other replicas are.
+
+use super::State;
+use super::gather::Gathered;
+use super::reports::{self, Clock, Group, Replica};
+use super::servers::ServerRow;
+use crate::services::monitor::history::per_second;
+use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
+use serde::Serialize;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+
+/// A consumer keeps up if it would deliver its pending messages within this many seconds.
+const KEEPS_UP_SECONDS: f64 = 3.0;
+/// A replica that is not current counts as behind when it lacks this many entries, or has been silent for this many
+/// nanoseconds. A busy follower always lacks a few.
+const BEHIND: (u64, u64) = (100, 3_000_000_000);
+/// The most subjects of one row, and the most characters of each.
+const MAX_SUBJECTS: (usize, usize) = (10, 200);
+
+/// A stream (`F` is [`StreamFigures`]) or a consumer ([`ConsumerFigures`]).
+#[derive(Serialize)]
+pub(super) struct AssetRow<F> {
+    /// The account's id, and its name for people; they differ in operator mode.
+    pub account: String,
+    pub account_name: String,
+    pub stream: String,
+    /// The name of the stream or of the consumer.
+    pub name: String,
+    pub state: State,
+    /// Why the state is not `ok`.
+    pub reason: String,
+    /// The server that `figures` come from.
+    pub leader: Option<String>,
+    pub replicas: Vec<ReplicaRow>,
+    pub settings: Option<Settings>,
+    pub figures: Option<F>,
+}
+
+pub(super) type StreamRow = AssetRow<StreamFigures>;
+pub(super) type ConsumerRow = AssetRow<ConsumerFigures>;
+
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct ReplicaRow {
+    pub name: String,
+    role: Role,
+    /// The entries that it lacks; only the leader knows.
+    lag: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Role {
+    Leader,
+    Current,
+    Behind,
+    Offline,
+    Unknown,
+}
+
+/// A bounded part of a configuration. Limits of 0 or less mean none; durations are nanoseconds.
+#[derive(Clone, Serialize)]
+pub(super) struct Settings {
+    /// The first subjects of a stream, or filters of a consumer.
+    pub subjects: Vec<String>,
+    subject_count: usize,
+    #[serde(flatten)]
+    of_kind: KindSettings,
+}
+
+#[derive(Clone, Serialize)]
+#[serde(untagged)]
+enum KindSettings {
+    Stream {
+        storage: StorageType,
+        retention: RetentionPolicy,
+        max_messages: i64,
+        max_bytes: i64,
+        max_age: i64,
+    },
+    Consumer {
+        durable: bool,
+        push: bool,
+        ack_wait: i64,
+        max_ack_pending: i64,
+        max_deliver: i64,
+    },
+}
+
+#[derive(Serialize)]
+pub(super) struct StreamFigures {
+    pub messages: u64,
+    pub bytes: u64,
+    first_sequence: u64,
+    last_sequence: u64,
+    pub consumers: usize,
+    /// Messages stored per second.
+    pub rate: Option<f64>,
+    /// Seconds since the last message.
+    idle: Option<u64>,
+    #[serde(skip)]
+    at: Clock,
+}
+
+#[derive(Serialize)]
+pub(super) struct ConsumerFigures {
+    /// Messages that have not been delivered yet.
+    pub pending: u64,
+    pub unacknowledged: u64,
+    pub redelivered: u64,
+    waiting_pulls: u64,
+    /// The stream sequence of the last delivery, and that up to which all are acknowledged.
+    delivered_sequence: u64,
+    ack_floor: u64,
+    /// Deliveries per second.
+    pub rate: Option<f64>,
+    /// The growth of `pending` per second; negative while it shrinks.
+    growth: Option<f64>,
+    /// Seconds since the last delivery.
+    idle: Option<u64>,
+    #[serde(skip)]
+    deliveries: u64,
+    #[serde(skip)]
+    at: Clock,
+}
+
+impl Settings {
+    pub fn of_stream(config: &StreamConfig) -> Settings {
+        let of_kind = KindSettings::Stream {
+            storage: config.storage,
+            retention: config.retention,
+            max_messages: config.max_msgs,
+            max_bytes: config.max_bytes,
+            max_age: config.max_age,
+        };
+        Settings::new(&config.subjects, of_kind)
+    }
+
+    pub fn of_consumer(config: &ConsumerConfig) -> Settings {
+        let of_kind = KindSettings::Consumer {
+            durable: config.is_durable(),
+            push: !config.deliver_subject.is_empty(),
+            ack_wait: config.ack_wait,
+            max_ack_pending: config.max_ack_pending,
+            max_deliver: config.max_deliver,
+        };
+        if config.filter_subject.is_empty() {
+            Settings::new(&config.filter_subjects, of_kind)
+        } else {
+            Settings::new(std::slice::from_ref(&config.filter_subject), of_kind)
+        }
+    }
+
+    fn new(subjects: &[String], of_kind: KindSettings) -> Settings {
+        let cut = |subject: &String| subject.chars().take(MAX_SUBJECTS.1).collect();
+        let shown = subjects.iter().take(MAX_SUBJECTS.0).map(cut).collect();
+        Settings { subjects: shown, subject_count: subjects.len(), of_kind }
+    }
+}
+
+/// Account, stream and name.
+type Key<'a> = (&'a str, &'a str, &'a str);
+
+/// All that is known of one asset. `T` is a server's report of it.
+struct Evidence<'a, T> {
+    /// Its peers by its assignment, and how many it should have.
+    assigned: Option<(Vec<String>, usize)>,
+    settings: Option<Settings>,
+    reports: Vec<Report<'a, T>>,
+}
+
+/// One server's report of an asset.
+struct Report<'a, T> {
+    server: &'a str,
+    at: Clock,
+    /// `None` on a single server.
+    group: Option<&'a Group>,
+    info: &'a T,
+}
+
+/// What follows from [`Evidence`] about the replicas.
+struct Verdict<'a, T> {
+    state: State,
+    reason: String,
+    replicas: Vec<ReplicaRow>,
+    leader: Option<&'a Report<'a, T>>,
+}
+
+impl<T> Default for Evidence<'_, T> {
+    fn default() -> Self {
+        Evidence { assigned: None, settings: None, reports: Vec::new() }
+    }
+}
+
+impl<T> Evidence<'_, T> {
+    /// Its peers: the assigned ones, or else all that the reports name.
+    fn peers(&self) -> Vec<&str> {
+        let mut peers: Vec<&str> = match &self.assigned {
+            Some((peers, _)) => peers.iter().map(String::as_str).collect(),
+            None => {
+                let groups = self.reports.iter().filter_map(|report| report.group);
+                let named = groups.flat_map(|group| &group.replicas).map(|it| it.name.as_str());
+                self.reports.iter().map(|report| report.server).chain(named).collect()
+            }
+        };
+        peers.sort_unstable();
+        peers.dedup();
+        peers
+    }
+
+    /// `is_offline` tells the servers that cannot be reached.
+    fn verdict(&self, is_offline: &dyn Fn(&str) -> bool) -> Verdict<'_, T> {
+        let peers = self.peers();
+        // A server that has lost the asset, or has not joined its group yet, reports itself as the leader of its report.
+        let members = || {
+            self.reports.iter().filter(|report| {
+                let has_group = report.group.is_some_and(|group| !group.raft_group.is_empty());
+                peers.contains(&report.server) && (has_group || peers.len() == 1)
+            })
+        };
+        let leader =
+            members().find(|report| report.group.is_none_or(|it| it.leader == report.server));
+        let replica = |name: &&str| {
+            let seen = leader.and_then(|it| it.group?.replicas.iter().find(|it| it.name == *name));
+            let role = match seen {
+                _ if leader.is_some_and(|leader| leader.server == *name) => Role::Leader,
+                Some(seen) => role_of(seen),
+                None if is_offline(name) => Role::Offline,
+                None => Role::Unknown,
+            };
+            ReplicaRow { name: (*name).to_owned(), role, lag: seen.map(|seen| seen.lag) }
+        };
+        let replicas: Vec<ReplicaRow> = peers.iter().map(replica).collect();
+        let with_role = |role| replicas.iter().filter(move |replica| replica.role == role);
+        let mut problems = Vec::new();
+        for (role, word) in [(Role::Offline, "offline"), (Role::Behind, "behind")] {
+            let names: Vec<&str> = with_role(role).map(|replica| replica.name.as_str()).collect();
+            problems.extend((!names.is_empty()).then(|| format!("{} {word}", names.join(", "))));
+        }
+        let wanted = self.assigned.as_ref().map_or(0, |(_, wanted)| *wanted);
+        if peers.len() < wanted {
+            problems.push(format!("{} of {wanted} replicas placed", peers.len()));
+        }
+        let mut named =
+            members().filter_map(|report| Some(report.group?.leader.as_str())).peekable();
+        let is_leaderless =
+            named.peek().is_some() && named.all(|it| it.is_empty() || is_offline(it));
+        let state = if leader.is_some() {
+            if problems.is_empty() { State::Ok } else { State::Degraded }
+        } else if is_leaderless || 2 * with_role(Role::Offline).count() >= peers.len() {
+            problems.insert(0, "no leader".to_owned());
+            State::Unavailable
+        } else {
+            problems.insert(0, "no figures from its leader".to_owned());
+            State::Unknown
+        };
+        Verdict { state, reason: problems.join("; "), replicas, leader }
+    }
+}
+
+fn role_of(seen: &Replica) -> Role {
+    let is_far = seen.lag >= BEHIND.0 || seen.active == 0 || seen.active > BEHIND.1;
+    match seen {
+        Replica { offline: true, .. } => Role::Offline,
+        Replica { current: false, .. } if is_far => Role::Behind,
+        _ => Role::Current,
+    }
+}
+
+/// The assets of one gathering, before they become rows.
+#[derive(Default)]
+pub(super) struct Assets<'a> {
+    streams: BTreeMap<Key<'a>, Evidence<'a, reports::Stream>>,
+    consumers: BTreeMap<Key<'a>, Evidence<'a, reports::Consumer>>,
+    account_names: HashMap<&'a str, &'a str>,
+}
+
+impl<'a> Assets<'a> {
+    /// Joins the assignments with the reports of all servers.
+    pub fn new(gathered: &'a Gathered) -> Assets<'a> {
+        let mut assets = Assets::default();
+        if let Some((assignments, nodes)) = &gathered.meta {
+            let names = |group: &cluster::meta::group::Group| {
+                group.peers.iter().map(|peer| nodes.names(&[*peer])).collect()
+            };
+            for stream in assignments.all() {
+                let own = &stream.assignment;
+                let evidence = assets.streams.entry((own.account(), own.name(), own.name()));
+                let evidence = evidence.or_default();
+                evidence.assigned = Some((names(&own.group), own.replicas()));
+                evidence.settings = Some(Settings::of_stream(&own.stream.config));
+                for consumer in stream.consumers.values().filter(|it| !it.consumer.config.direct) {
+                    let key = (own.account(), own.name(), consumer.name.as_str());
+                    let evidence = assets.consumers.entry(key).or_default();
+                    evidence.assigned = Some((names(&consumer.group), 1));
+                    evidence.settings = Some(Settings::of_consumer(&consumer.consumer.config));
+                }
+            }
+        }
+        for (server, report) in &gathered.servers {
+            if let Some(details) = &report.details {
+                assets.add_reports(server, details);
+            }
+        }
+        assets
+    }
+
+    fn add_reports(&mut self, server: &'a str, details: &'a reports::Jsz) {
+        let at = details.now;
+        for account in &details.account_details {
+            self.account_names.insert(&account.id, &account.name);
+            for report in &account.stream_detail {
+                let (id, stream) = (account.id.as_str(), report.name.as_str());
+                let evidence = self.streams.entry((id, stream, stream)).or_default();
+                evidence.settings = evidence.settings.take().or_else(|| report.settings.clone());
+                evidence.reports.push(Report {
+                    server,
+                    at,
+                    group: report.cluster.as_ref(),
+                    info: report,
+                });
+                for report in &report.consumer_detail {
+                    let evidence = self.consumers.entry((id, stream, &report.name)).or_default();
+                    evidence.settings =
+                        evidence.settings.take().or_else(|| report.settings.clone());
+                    let group = report.cluster.as_ref();
+                    evidence.reports.push(Report { server, at, group, info: report });
+                }
+            }
+        }
+    }
+
+    /// The rows of streams, the worst state first and then the largest.
+    pub fn stream_rows(&self, servers: &[ServerRow], previous: &[StreamRow]) -> Vec<StreamRow> {
+        let mut rows = self.rows(&self.streams, servers, previous, |row, leader, before| {
+            let (state, at) = (&leader.info.state, leader.at);
+            let stream = (row.account.as_str(), row.stream.as_str());
+            let later = self.consumers.range((stream.0, stream.1, "")..);
+            StreamFigures {
+                messages: state.messages,
+                bytes: state.bytes,
+                first_sequence: state.first_seq,
+                last_sequence: state.last_seq,
+                consumers: later.take_while(|(key, _)| (key.0, key.1) == stream).count(),
+                rate: before.and_then(|it| rate((it.at, it.last_sequence), (at, state.last_seq))),
+                idle: at.since(state.last_ts).map(|idle| idle.as_secs()),
+                at,
+            }
+        });
+        rows.sort_by_key(|row| Reverse((row.state, row.figures.as_ref().map(|it| it.bytes))));
+        rows
+    }
+
+    /// The rows of consumers: those without figures first, then those that are behind, the largest backlog first.
+    pub fn consumer_rows(
+        &self,
+        servers: &[ServerRow],
+        previous: &[ConsumerRow],
+    ) -> Vec<ConsumerRow> {
+        let mut rows = self.rows(&self.consumers, servers, previous, |row, leader, before| {
+            let figures = ConsumerFigures::new(leader.info, leader.at, before);
+            // The backlog says more than a missing replica, which the stream's row shows too.
+            if let Some((state, reason)) = figures.backlog(leader.info) {
+                let reasons = [reason, &row.reason];
+                let reasons: Vec<&str> = reasons.into_iter().filter(|it| !it.is_empty()).collect();
+                (row.state, row.reason) = (state, reasons.join("; "));
+            }
+            figures
+        });
+        rows.sort_by_key(|row| {
+            let pending = row.figures.as_ref().map_or(u64::MAX, |it| it.pending);
+            let backlog = if row.is_behind() || row.figures.is_none() { pending } else { 0 };
+            Reverse((backlog, row.state, pending))
+        });
+        rows
+    }
+
+    /// `figures` gets the leader's report, and the previous figures if they came from the same server's clock.
+    fn rows<T, F>(
+        &self,
+        all: &BTreeMap<Key<'a>, Evidence<'a, T>>,
+        servers: &[ServerRow],
+        previous: &[AssetRow<F>],
+        figures: impl Fn(&mut AssetRow<F>, &Report<'_, T>, Option<&F>) -> F,
+    ) -> Vec<AssetRow<F>> {
+        let previous: HashMap<Key<'_>, &AssetRow<F>> =
+            previous.iter().map(|row| ((&*row.account, &*row.stream, &*row.name), row)).collect();
+        // A peer without a row was removed from the cluster.
+        let is_offline = |name: &str| {
+            servers
+                .iter()
+                .find(|it| it.name == name)
+                .is_none_or(|it| it.state == State::Unavailable)
+        };
+        let row = |(key, evidence): (&Key<'_>, &Evidence<'_, T>)| {
+            let Verdict { state, reason, replicas, leader } = evidence.verdict(&is_offline);
+            let account_name = self.account_names.get(key.0).copied().unwrap_or(key.0);
+            let mut row = AssetRow {
+                account: key.0.to_owned(),
+                account_name: account_name.to_owned(),
+                stream: key.1.to_owned(),
+                name: key.2.to_owned(),
+                state,
+                reason,
+                leader: leader.map(|leader| leader.server.to_owned()),
+                replicas,
+                settings: evidence.settings.clone(),
+                figures: None,
+            };
+            let before = previous.get(key).filter(|before| before.leader == row.leader);
+            let before = before.and_then(|before| before.figures.as_ref());
+            row.figures = leader.map(|leader| figures(&mut row, leader, before));
+            row
+        };
+        all.iter().map(row).collect()
+    }
+}
+
+impl<F> AssetRow<F> {
+    /// Whether it is a consumer that does not keep up.
+    pub fn is_behind(&self) -> bool {
+        matches!(self.state, State::Behind | State::Stalled)
+    }
+
+    /// Whether it has a leader, and a replica that is offline or behind, or too few of them.
+    pub fn is_degraded(&self) -> bool {
+        let lacks = |replica: &ReplicaRow| matches!(replica.role, Role::Offline | Role::Behind);
+        self.state == State::Degraded || (self.leader.is_some() && self.replicas.iter().any(lacks))
+    }
+}
+
+impl ConsumerFigures {
+    fn new(info: &reports::Consumer, at: Clock, before: Option<&Self>) -> ConsumerFigures {
+        let (pending, deliveries) = (info.num_pending, info.delivered.consumer_seq);
+        let growth = before.and_then(|it| {
+            let (grown, shrunk) = ((it.pending, pending), (pending, it.pending));
+            let [grown, shrunk] = [grown, shrunk].map(|(a, b)| rate((it.at, a), (at, b)));
+            Some(grown? - shrunk?)
+        });
+        ConsumerFigures {
+            pending,
+            unacknowledged: info.num_ack_pending,
+            redelivered: info.num_redelivered,
+            waiting_pulls: info.num_waiting,
+            delivered_sequence: info.delivered.stream_seq,
+            ack_floor: info.ack_floor.stream_seq,
+            rate: before.and_then(|it| rate((it.at, it.deliveries), (at, deliveries))),
+            growth,
+            idle: info.delivered.last_active.and_then(|last| Some(at.since(last)?.as_secs())),
+            deliveries,
+            at,
+        }
+    }
+
+    /// The state of a consumer that does not keep up, and why.
+    fn backlog(&self, info: &reports::Consumer) -> Option<(State, &'static str)> {
+        let is_asked = info.push_bound || info.num_waiting > 0;
+        match self.rate {
+            _ if info.paused => Some((State::Paused, "")),
+            rate if self.pending as f64 <= rate.unwrap_or(0.0) * KEEPS_UP_SECONDS => None,
+            Some(0.0) if !is_asked => Some((State::Stalled, "no client asks for messages")),
+            _ => Some((State::Behind, "")),
+        }
+    }
+}
+
+/// The growth per second between two readings of a counter.
+fn rate(before: (Clock, u64), after: (Clock, u64)) -> Option<f64> {
+    let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+    Some(per_second(signed(before.1), signed(after.1), after.0.since(before.0)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The verdict on an asset that is assigned to `peers`, given the leader that each reporting server names.
+    fn verdict(peers: &str, named: &[(&str, &str)], offline: &str) -> (State, Option<String>) {
+        let group = |(_, leader): &(&str, &str)| Group {
+            raft_group: "G".to_owned(),
+            leader: (*leader).to_owned(),
+            replicas: Vec::new(),
+        };
+        let groups: Vec<Group> = named.iter().map(group).collect();
+        let reports = named.iter().zip(&groups).map(|((server, _), group)| Report {
+            server,
+            at: Clock::default(),
+            group: Some(group),
+            info: &(),
+        });
+        let assigned = Some((peers.chars().map(String::from).collect(), peers.len()));
+        let evidence = Evidence { assigned, settings: None, reports: reports.collect() };
+        let verdict = evidence.verdict(&|name| offline.contains(name));
+        (verdict.state, verdict.leader.map(|leader| leader.server.to_owned()))
+    }
+
+    #[test]
+    fn figures_come_from_the_leader_or_are_unknown() {
+        type Named<'a> = &'a [(&'a str, &'a str)];
+        let table: [(&str, Named<'_>, &str, State, Option<&str>); 8] = [
+            ("abc", &[("a", "b"), ("b", "b"), ("c", "b")], "", State::Ok, Some("b")),
+            ("abc", &[("a", "b"), ("b", "b")], "c", State::Degraded, Some("b")),
+            // The leader does not answer; then it is offline, and no other is elected yet.
+            ("abc", &[("a", "b"), ("c", "b")], "", State::Unknown, None),
+            ("abc", &[("a", "b"), ("c", "")], "b", State::Unavailable, None),
+            ("abc", &[("a", ""), ("b", ""), ("c", "")], "", State::Unavailable, None),
+            ("a", &[], "", State::Unknown, None),
+            ("a", &[], "a", State::Unavailable, None),
+            // A server that the asset has left still has a report.
+            ("a", &[("b", "b")], "a", State::Unavailable, None),
+        ];
+        for (peers, named, offline, state, leader) in table {
+            let expected = (state, leader.map(str::to_owned));
+            assert_eq!(verdict(peers, named, offline), expected, "{named:?} without {offline}");
+        }
+    }
+
+    #[test]
+    fn a_busy_follower_that_lacks_a_few_entries_is_current() {
+        let role = |lag, active| role_of(&Replica { lag, active, ..Replica::default() });
+        assert_eq!(role(3, 1_000), Role::Current);
+        assert_eq!([role(100, 1_000), role(3, 4_000_000_000), role(0, 0)], [Role::Behind; 3]);
+    }
+}

@@ -1,0 +1,264 @@
+//! Asks the servers of the cluster for their monitoring documents, with the requests of the system account.
+//!
+//! The servers are this one, those that it has routes to, and the members of its meta group. Each is asked by its id:
+//! a ping would also reach every leafnode that shares the system account. A first round fetches totals, and the second
+//! asks only for the details that fit the bounds below.
+
+use super::assets::Settings;
+use super::reports::{Gatewayz, Healthz, Jsz, Leafz, Varz, extended_varz};
+use crate::services::monitor::healthz::{HealthzOptions, healthz};
+use crate::services::monitor::jetstream::running;
+use crate::services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
+use crate::services::monitor::links::{GatewayzOptions, gatewayz, leafz};
+use crate::services::server::ServerServices;
+use crate::services::system::PendingReply;
+use cluster::meta::Assignments;
+use cluster::meta::nodes::Nodes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The most servers that are asked.
+const MAX_SERVERS: usize = 64;
+/// The most accounts, streams, consumers and leafnodes that one server is asked for. Each takes up to about 1 kB.
+const MAX_ITEMS_OF_SERVER: usize = 25_000;
+/// The same for all servers together.
+const MAX_ITEMS: usize = 100_000;
+/// How long a server has for the replies of one round, plus [`TIMEOUT_PER_ITEM`].
+const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT_PER_ITEM: Duration = Duration::from_millis(1);
+
+/// What one gathering has found.
+pub(super) struct Gathered {
+    pub started: Instant,
+    /// By name.
+    pub servers: BTreeMap<String, Report>,
+    /// The meta group's state, if this server is a member.
+    pub meta: Option<(Assignments, Nodes)>,
+    /// The accounts, replicas and leafnodes that were asked for.
+    pub items: usize,
+}
+
+/// The documents of one server. Each is `None` if it was not asked for or did not come in time.
+#[derive(Default)]
+pub(super) struct Report {
+    /// Empty if the server cannot be reached.
+    pub id: String,
+    pub is_own: bool,
+    pub varz: Option<Varz>,
+    pub totals: Option<Jsz>,
+    pub health: Option<Healthz>,
+    pub details: Option<Jsz>,
+    pub gateways: Option<Gatewayz>,
+    pub leafnodes: Option<Leafz>,
+    /// It has more streams, consumers or leafnodes than it was asked for.
+    pub is_cut: bool,
+}
+
+/// The details that one server is asked for.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Plan {
+    streams: bool,
+    consumers: bool,
+    leafnodes: bool,
+    items: usize,
+    is_cut: bool,
+}
+
+impl Plan {
+    /// Chooses what fits, streams first, and takes it from the `budget` of all servers.
+    fn new(totals: &Jsz, leafnodes: usize, budget: &mut usize) -> Plan {
+        let (room, mut items, mut is_cut) = (MAX_ITEMS_OF_SERVER.min(*budget), 0, false);
+        let mut take = |count: usize| {
+            let fits = count <= room - items;
+            items += if fits { count } else { 0 };
+            is_cut |= !fits;
+            fits && count > 0
+        };
+        let streams = totals.streams > 0 && take(totals.streams.saturating_add(totals.accounts));
+        let consumers = streams && take(totals.consumers);
+        let leafnodes = take(leafnodes);
+        *budget -= items;
+        Plan { streams, consumers, leafnodes, items, is_cut }
+    }
+}
+
+/// A document that is on its way from another server, or that this server makes when it is needed.
+enum Pending<'a> {
+    Remote(PendingReply),
+    Local(Box<dyn FnOnce() -> Option<Vec<u8>> + 'a>),
+}
+
+impl Pending<'_> {
+    fn read<T: DeserializeOwned>(self) -> Option<T> {
+        #[derive(Deserialize)]
+        struct Envelope<T> {
+            data: T,
+        }
+        match self {
+            Pending::Remote(reply) => {
+                serde_json::from_slice::<Envelope<T>>(&reply.wait()?).ok().map(|it| it.data)
+            }
+            Pending::Local(make) => serde_json::from_slice(&make()?).ok(),
+        }
+    }
+}
+
+/// Requests a document from another server; for this server, `own` makes it. `None` without a system account.
+fn ask<'a, T: Serialize>(
+    server: &ServerServices,
+    report: &Report,
+    (service, body): (&str, &str),
+    deadline: Instant,
+    own: impl FnOnce() -> T + 'a,
+) -> Option<Pending<'a>> {
+    if report.is_own {
+        return Some(Pending::Local(Box::new(|| serde_json::to_vec(&own()).ok())));
+    }
+    Some(Pending::Remote(server.system()?.request(&report.id, service, body, deadline)))
+}
+
+/// Gathers the documents. Takes as long as the slowest server, within the timeouts.
+pub(super) fn gather(server: &ServerServices) -> Gathered {
+    let started = Instant::now();
+    let meta = running(server).and_then(|handle| handle.ask(|shard, _, _| shard.meta_state())?);
+    let mut servers = BTreeMap::<String, Report>::new();
+    if let Some((_, nodes, members)) = &meta {
+        for peer in members {
+            let online = nodes.get(*peer).filter(|node| node.online);
+            let id = online.map(|node| node.server_id.clone()).unwrap_or_default();
+            servers.insert(nodes.names(&[*peer]), Report { id, ..Report::default() });
+        }
+    }
+    for link in server.links.of_kind(crate::core::delivery::Kind::Router) {
+        servers.entry(link.shown.server_name.clone()).or_default().id =
+            link.shown.server_id.clone();
+    }
+    let info = server.info();
+    let own = Report { id: info.server_id.clone(), is_own: true, ..Report::default() };
+    servers.insert(info.server_name.clone(), own);
+
+    let mut asked: Vec<&mut Report> = servers.values_mut().filter(|it| !it.id.is_empty()).collect();
+    asked.sort_by_key(|report| !report.is_own);
+    asked.truncate(MAX_SERVERS);
+    gather_totals(server, &mut asked);
+    asked.retain(|report| report.varz.is_some());
+    let items = gather_details(server, &mut asked);
+    let meta = meta.map(|(assignments, nodes, _)| (assignments, nodes));
+    Gathered { started, servers, meta, items }
+}
+
+fn gather_totals(server: &ServerServices, reports: &mut [&mut Report]) {
+    let deadline = Instant::now() + TIMEOUT;
+    let request = |report: &&mut Report| {
+        let varz = ("VARZ", r#"{"status_page":true}"#);
+        let totals = || jsz(server, &JszOptions::default()).ok();
+        (
+            ask(server, report, varz, deadline, || extended_varz(server)),
+            ask(server, report, ("JSZ", ""), deadline, totals),
+        )
+    };
+    let pending: Vec<_> = reports.iter().map(request).collect();
+    for (report, (varz, totals)) in reports.iter_mut().zip(pending) {
+        (report.varz, report.totals) =
+            (varz.and_then(Pending::read), totals.and_then(Pending::read));
+    }
+}
+
+/// Returns the number of items that were asked for.
+fn gather_details(server: &ServerServices, reports: &mut [&mut Report]) -> usize {
+    let (mut budget, none) = (MAX_ITEMS, Jsz::default());
+    let request = |report: &&mut Report| {
+        let (leafnodes, has_gateway) = report
+            .varz
+            .as_ref()
+            .map_or((0, false), |varz| (varz.leafnodes, !varz.gateway.name.is_empty()));
+        let plan = Plan::new(report.totals.as_ref().unwrap_or(&none), leafnodes, &mut budget);
+        let items = u32::try_from(plan.items).unwrap_or(u32::MAX);
+        let deadline = Instant::now() + TIMEOUT + TIMEOUT_PER_ITEM * items;
+        // Configurations are left out: their size is up to the clients, and the assignments have them.
+        let details =
+            json!({ "streams": true, "consumer": plan.consumers, "limit": MAX_ITEMS_OF_SERVER });
+        let details = ("JSZ", &*details.to_string());
+        let health = || healthz(server, &HealthzOptions::default()).1;
+        let gateways = || gatewayz(server, &GatewayzOptions::default());
+        let leafs = || leafz(server, false, "");
+        let pending = [
+            ask(server, report, ("HEALTHZ", ""), deadline, health),
+            has_gateway
+                .then(|| ask(server, report, ("GATEWAYZ", ""), deadline, gateways))
+                .flatten(),
+            plan.leafnodes.then(|| ask(server, report, ("LEAFZ", ""), deadline, leafs)).flatten(),
+            (plan.streams && !report.is_own)
+                .then(|| ask(server, report, details, deadline, || ()))
+                .flatten(),
+        ];
+        (plan, pending)
+    };
+    let pending: Vec<_> = reports.iter().map(request).collect();
+    for (report, (plan, [health, gateways, leafnodes, details])) in reports.iter_mut().zip(pending)
+    {
+        report.is_cut = plan.is_cut;
+        report.health = health.and_then(Pending::read);
+        report.gateways = gateways.and_then(Pending::read);
+        report.leafnodes = leafnodes.and_then(Pending::read);
+        report.details = if report.is_own && plan.streams {
+            own_details(server, plan.consumers)
+        } else {
+            details.and_then(Pending::read)
+        };
+    }
+    MAX_ITEMS - budget
+}
+
+/// This server's streams, read like those of the others. A single server has no assignments, and adds the settings.
+fn own_details(server: &ServerServices, consumers: bool) -> Option<Jsz> {
+    let config = running(server)?.settings().clustered.is_none();
+    let requested =
+        RequestedDetails { streams: true, consumers, config, limit: -1, ..Default::default() };
+    let mut document =
+        jsz(server, &JszOptions { leader_only: false, wanted: requested.into() }).ok()?;
+    // In the order of the document: each stream, then its consumers.
+    let mut settings = Vec::new();
+    for stream in document.account_details.iter_mut().flat_map(|it| &mut it.stream_detail) {
+        settings.push(stream.config.take().map(|config| Settings::of_stream(&config)));
+        let configs = stream.consumer_detail.iter_mut().map(|consumer| consumer.config.take());
+        settings.extend(configs.map(|config| config.map(|it| Settings::of_consumer(&it))));
+    }
+    let mut details: Jsz = serde_json::from_slice(&serde_json::to_vec(&document).ok()?).ok()?;
+    let mut settings = settings.into_iter();
+    for stream in details.account_details.iter_mut().flat_map(|it| &mut it.stream_detail) {
+        stream.settings = settings.next()?;
+        for consumer in &mut stream.consumer_detail {
+            consumer.settings = settings.next()?;
+        }
+    }
+    Some(details)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_asked_only_for_what_fits() {
+        // Streams, consumers, leafnodes and the budget; then what is asked for, its items, and whether that is a part.
+        for (counts, budget, expected) in [
+            ([0, 0, 0], MAX_ITEMS, ([false, false, false], 0, false)),
+            ([9, 10_000, 5], MAX_ITEMS, ([true, true, true], 10_015, false)),
+            ([9, 25_000, 5], MAX_ITEMS, ([true, false, true], 15, true)),
+            ([usize::MAX, 1, 0], MAX_ITEMS, ([false, false, false], 0, true)),
+            ([9, 100, 5], 12, ([true, false, false], 10, true)),
+        ] {
+            let [streams, consumers, leafnodes] = counts;
+            let totals = Jsz { accounts: 1, streams, consumers, ..Jsz::default() };
+            let mut left = budget;
+            let plan = Plan::new(&totals, leafnodes, &mut left);
+            let asked = [plan.streams, plan.consumers, plan.leafnodes];
+            assert_eq!((asked, plan.items, plan.is_cut), expected, "{counts:?}");
+            assert_eq!(left, budget - plan.items);
+        }
+    }
+}

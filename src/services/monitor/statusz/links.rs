@@ -1,0 +1,77 @@
+//! The rows of gateways and leafnodes: the connections of each server, and the configured ones that it lacks.
+
+use super::State;
+use super::gather::Report;
+use super::reports::Connection;
+use crate::base::config::text::parse_duration;
+use crate::core::account::GLOBAL_ACCOUNT;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+#[derive(Serialize)]
+pub(super) struct LinkRow {
+    /// `gateway` or `leafnode`.
+    pub kind: &'static str,
+    /// The server of this cluster that has the link.
+    pub server: String,
+    /// The cluster or server at the other end, or the addresses of a leafnode remote that is not connected.
+    pub name: String,
+    /// Empty for a gateway.
+    pub account: String,
+    pub state: State,
+    pub figures: Option<Figures>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Figures {
+    address: String,
+    pub rtt_seconds: Option<f64>,
+    /// Since the connection was made. A gateway connection only sends.
+    pub received: Option<u64>,
+    pub sent: u64,
+}
+
+/// The links of all servers, the missing ones first.
+pub(super) fn rows(reports: &BTreeMap<String, Report>) -> Vec<LinkRow> {
+    let mut rows = Vec::new();
+    for (server, report) in reports {
+        let Some(varz) = &report.varz else { continue };
+        let mut add = |kind, name: &str, account: &str, state, found: Option<&Connection>| {
+            let figures = found.map(|found| Figures {
+                address: crate::base::listen::host_port(&found.ip, found.port),
+                rtt_seconds: parse_duration(&found.rtt).ok().map(|it| it.as_nanos() as f64 / 1e9),
+                received: (kind == "leafnode").then_some(found.in_msgs),
+                sent: found.out_msgs,
+            });
+            let [server, name, account] = [server, name, account].map(str::to_owned);
+            rows.push(LinkRow { kind, server, name, account, state, figures });
+        };
+        let missing = |is_known| if is_known { State::Unavailable } else { State::Unknown };
+
+        let outbound = report.gateways.as_ref().and_then(|it| it.outbound_gateways.as_ref());
+        for (name, gateway) in outbound.into_iter().flatten() {
+            add("gateway", name, "", State::Ok, gateway.connection.as_ref());
+        }
+        for name in varz.gateway.gateways.iter().map(|remote| &remote.name) {
+            if *name != varz.gateway.name && outbound.is_none_or(|all| !all.contains_key(name)) {
+                add("gateway", name, "", missing(report.gateways.is_some()), None);
+            }
+        }
+
+        let leafs = report.leafnodes.as_ref().and_then(|it| it.leafs.as_deref());
+        for leaf in leafs.unwrap_or_default() {
+            add("leafnode", &leaf.name, &leaf.account, State::Ok, Some(leaf));
+        }
+        // The documents do not say which remote a connection is for: one is missing for sure if its account has none.
+        for remote in &varz.leaf.remotes {
+            let account = Some(&*remote.local_account).filter(|name| !name.is_empty());
+            let account = account.unwrap_or(GLOBAL_ACCOUNT);
+            if !leafs.unwrap_or_default().iter().any(|leaf| leaf.account == account) {
+                let state = missing(report.leafnodes.is_some() || varz.leafnodes == 0);
+                add("leafnode", &remote.urls.join(", "), account, state, None);
+            }
+        }
+    }
+    rows.sort_by_key(|row| std::cmp::Reverse(row.state));
+    rows
+}

@@ -1,0 +1,176 @@
+//! `/statusz`: the figures of the status page, for the whole cluster.
+//!
+//! * [`gather`] asks the servers for their monitoring documents, of which [`reports`] reads a part;
+//! * [`snapshot`] joins them into rows of [`servers`], [`assets`] (streams and consumers) and [`links`], and adds this
+//!   server's [`clients`];
+//! * [`selection`] filters, sorts and cuts the rows for one request.
+//!
+//! The port has no login, so requests never decide how much work the cluster does: all of them are answered from one
+//! cached snapshot. One thread at a time gathers the next one, only while there are requests, and after a pause that
+//! grows with the size of the last one. A figure that no server has reported is `null`.
+
+mod assets;
+mod clients;
+mod gather;
+mod links;
+mod reports;
+mod selection;
+mod servers;
+mod snapshot;
+
+pub use reports::extended_varz;
+
+use super::response::{self, Response};
+use crate::base::http::query::Query;
+use crate::base::json;
+use crate::services::server::ServerServices;
+use parking_lot::{Condvar, Mutex};
+use selection::Selection;
+use serde::Serialize;
+use snapshot::Snapshot;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+/// The shortest pause between two gatherings.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// The pause for each replica, account or leafnode that was gathered: 7.5 s for 10,000 consumers with three replicas.
+const PAUSE_PER_ITEM: Duration = Duration::from_micros(250);
+/// A snapshot is dropped when no request has come for this long after its pause.
+const KEPT: Duration = Duration::from_secs(15);
+/// How long the request that starts a gathering waits for it, before it is answered from the previous snapshot.
+const SHORT_WAIT: Duration = Duration::from_millis(150);
+/// How long a request waits when there is no previous snapshot. It holds one of the few render threads meanwhile.
+const FIRST_WAIT: Duration = Duration::from_secs(10);
+
+/// The cached snapshot.
+#[derive(Default)]
+pub struct Status {
+    cache: Mutex<Cache>,
+    gathered: Condvar,
+}
+
+#[derive(Default)]
+struct Cache {
+    snapshot: Option<Arc<Snapshot>>,
+    /// When the next gathering may start.
+    due: Option<Instant>,
+    is_gathering: bool,
+}
+
+/// The condition of a server, stream, consumer or link, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Ok,
+    /// A consumer is paused.
+    Paused,
+    /// A consumer has more pending messages than it delivers within a few seconds.
+    Behind,
+    /// A consumer has pending messages, and no client asks for them.
+    Stalled,
+    /// The server that knows has not reported.
+    Unknown,
+    /// A replica is missing or behind, or a server fails its health check.
+    Degraded,
+    /// A stream or consumer has no leader, or a server or link cannot be reached.
+    Unavailable,
+}
+
+impl Cache {
+    /// Whether the caller must start a gathering.
+    fn begin(&mut self, now: Instant) -> bool {
+        let begins = !self.is_gathering && self.due.is_none_or(|due| due <= now);
+        self.is_gathering |= begins;
+        begins
+    }
+
+    /// Ends a gathering of that many items.
+    fn end(&mut self, items: usize, now: Instant) {
+        let pause = PAUSE_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX));
+        (self.is_gathering, self.due) = (false, Some(now + pause.max(MIN_PAUSE)));
+    }
+}
+
+impl Status {
+    /// Frees the snapshot when nobody has requested the page for a while.
+    pub fn tidy(&self, now: Instant) {
+        let mut cache = self.cache.lock();
+        if !cache.is_gathering && cache.due.is_some_and(|due| due + KEPT < now) {
+            *cache = Cache::default();
+        }
+    }
+
+    /// The latest snapshot, or `None` if the first one is not ready in time. Starts a gathering if one is due.
+    fn snapshot(&self, server: &Arc<ServerServices>) -> Option<Arc<Snapshot>> {
+        let mut cache = self.cache.lock();
+        let begins = cache.begin(Instant::now());
+        if begins {
+            let (server, previous) = (server.clone(), cache.snapshot.clone());
+            let thread = std::thread::Builder::new().name("monitor-status".to_owned());
+            if thread.spawn(move || renew(&server, previous.as_deref())).is_err() {
+                cache.end(0, Instant::now());
+            }
+        }
+        if begins || cache.snapshot.is_none() {
+            let wait = if cache.snapshot.is_none() { FIRST_WAIT } else { SHORT_WAIT };
+            self.gathered.wait_while_for(&mut cache, |cache| cache.is_gathering, wait);
+        }
+        cache.snapshot.clone()
+    }
+}
+
+/// Gathers a snapshot and caches it. Rates are the growth of counters since `previous`.
+fn renew(server: &ServerServices, previous: Option<&Snapshot>) {
+    let snapshot = Snapshot::new(server, gather::gather(server), previous);
+    let status = &server.monitor.status;
+    let mut cache = status.cache.lock();
+    cache.end(snapshot.items, Instant::now());
+    cache.snapshot = Some(Arc::new(snapshot));
+    status.gathered.notify_all();
+}
+
+/// Answers a request; see `docs/monitoring-a-cluster.md` for its parameters.
+///
+/// # Errors
+/// The text of the 400 answer.
+pub fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, String> {
+    let selection = Selection::from_query(query)?;
+    let Some(snapshot) = server.monitor.status.snapshot(server) else {
+        let text = "The figures are still being gathered";
+        return Ok(Response::error(response::Status::ServiceUnavailable, text));
+    };
+    // A structure in memory always serialises.
+    let body = json::to_vec(&selection.document(&snapshot)?).unwrap_or_default();
+    Ok(Response::json(response::Status::Ok, body))
+}
+
+/// Days until the certificate for clients expires, rounded down; `None` without one.
+pub fn certificate_days(server: &ServerServices) -> Option<i64> {
+    const DAY: i64 = 86_400;
+    let end = server.tls()?.not_after?;
+    let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);
+    let left = match end.duration_since(SystemTime::now()) {
+        Ok(left) => seconds(left),
+        Err(over) => -seconds(over.duration()) - 1,
+    };
+    Some(left.div_euclid(DAY))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_gathering_runs_at_a_time_and_a_large_one_earns_a_long_pause() {
+        let (mut cache, start) = (Cache::default(), Instant::now());
+        let at = |milliseconds| start + Duration::from_millis(milliseconds);
+        assert!(cache.begin(at(0)));
+        assert!(!cache.begin(at(60_000)), "the first one has not ended");
+        cache.end(3, at(60_000));
+        assert!(!cache.begin(at(60_999)));
+        assert!(cache.begin(at(61_000)));
+        cache.end(30_000, at(62_000));
+        assert!(!cache.begin(at(69_499)));
+        assert!(cache.begin(at(69_500)));
+    }
+}

@@ -1,0 +1,248 @@
+//! The parts of a server's monitoring documents that the status page reads. Go servers send the same documents,
+//! without [`Extension`].
+
+use super::assets::Settings;
+use super::certificate_days;
+use crate::services::monitor::jetstream::{free_disk, running};
+use crate::services::monitor::varz;
+use crate::services::server::ServerServices;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The reply to `VARZ` with the option `status_page`: the usual document, and an extension under that name.
+pub fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
+    #[derive(Serialize)]
+    struct Extended {
+        #[serde(flatten)]
+        varz: varz::Varz,
+        status_page: Extension,
+    }
+    let jetstream = running(server);
+    let syncs = jetstream.as_ref().map(|handle| handle.sync_durations());
+    let status_page = Extension {
+        free_disk: jetstream.and_then(|handle| free_disk(&handle)),
+        syncs: syncs.map_or((0, 0), |syncs| (syncs.count, syncs.sum)),
+        certificate_days: certificate_days(server),
+        traffic: server.monitor.history.rates(),
+    };
+    Extended { varz: varz::varz(server), status_page }
+}
+
+/// Figures that the documents of the reference lack.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Extension {
+    pub free_disk: Option<u64>,
+    /// The number of syncs since the start, and their total time in nanoseconds.
+    pub syncs: (u64, u64),
+    pub certificate_days: Option<i64>,
+    /// See [`History::rates`](crate::services::monitor::history::History::rates).
+    pub traffic: Vec<[f64; 4]>,
+}
+
+/// When a server made a document, by its own clock.
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Clock(jiff::Timestamp);
+
+impl TryFrom<String> for Clock {
+    type Error = jiff::Error;
+
+    fn try_from(text: String) -> Result<Clock, jiff::Error> {
+        text.parse().map(Clock)
+    }
+}
+
+impl Clock {
+    /// The time since `earlier`; `None` unless that is earlier, and not Go's zero time.
+    pub fn since(self, earlier: Clock) -> Option<std::time::Duration> {
+        let passed = self.0.duration_since(earlier.0);
+        (passed.is_positive() && earlier.0.as_second() > 0).then(|| passed.unsigned_abs())
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Varz {
+    pub server_id: String,
+    pub version: String,
+    pub now: Clock,
+    pub uptime: String,
+    pub mem: u64,
+    pub cpu: f64,
+    pub cores: u64,
+    pub connections: u64,
+    pub subscriptions: u64,
+    pub slow_consumers: u64,
+    pub leafnodes: usize,
+    /// Older Go servers do not count the traffic of clients apart.
+    pub in_client_msgs: Option<i64>,
+    pub in_client_bytes: i64,
+    pub out_client_msgs: i64,
+    pub out_client_bytes: i64,
+    pub cluster: Named,
+    pub gateway: GatewayConfig,
+    pub leaf: LeafConfig,
+    pub status_page: Extension,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Named {
+    pub name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct GatewayConfig {
+    pub name: String,
+    pub gateways: Vec<Named>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct LeafConfig {
+    pub remotes: Vec<LeafRemote>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct LeafRemote {
+    pub local_account: String,
+    /// Hosts and ports, without credentials.
+    pub urls: Vec<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Healthz {
+    pub status: String,
+    #[serde(default)]
+    pub error: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Gatewayz {
+    pub outbound_gateways: Option<BTreeMap<String, Gateway>>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Gateway {
+    pub connection: Option<Connection>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Leafz {
+    pub leafs: Option<Vec<Connection>>,
+}
+
+/// A gateway or leafnode connection.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Connection {
+    pub name: String,
+    pub account: String,
+    pub ip: String,
+    pub port: u16,
+    pub rtt: String,
+    pub in_msgs: u64,
+    pub out_msgs: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Jsz {
+    pub now: Clock,
+    pub disabled: bool,
+    pub config: JetStreamConfig,
+    /// Bytes in files.
+    pub storage: u64,
+    pub accounts: usize,
+    pub streams: usize,
+    pub consumers: usize,
+    pub meta_cluster: Option<Group>,
+    pub account_details: Vec<Account>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct JetStreamConfig {
+    pub max_storage: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Account {
+    pub id: String,
+    pub name: String,
+    pub stream_detail: Vec<Stream>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Stream {
+    pub name: String,
+    pub cluster: Option<Group>,
+    pub state: StreamState,
+    pub consumer_detail: Vec<Consumer>,
+    /// Set only by a single server, for itself.
+    #[serde(skip)]
+    pub settings: Option<Settings>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct StreamState {
+    pub messages: u64,
+    pub bytes: u64,
+    pub first_seq: u64,
+    pub last_seq: u64,
+    pub last_ts: Clock,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Consumer {
+    pub name: String,
+    pub cluster: Option<Group>,
+    pub delivered: Position,
+    pub ack_floor: Position,
+    pub num_pending: u64,
+    pub num_ack_pending: u64,
+    pub num_redelivered: u64,
+    pub num_waiting: u64,
+    pub push_bound: bool,
+    pub paused: bool,
+    /// Set only by a single server, for itself.
+    #[serde(skip)]
+    pub settings: Option<Settings>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Position {
+    pub consumer_seq: u64,
+    pub stream_seq: u64,
+    pub last_active: Option<Clock>,
+}
+
+/// A RAFT group as one of its members sees it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Group {
+    pub raft_group: String,
+    pub leader: String,
+    pub replicas: Vec<Replica>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Replica {
+    pub name: String,
+    pub current: bool,
+    pub offline: bool,
+    /// Nanoseconds since the leader heard from it; 0 if it never has.
+    pub active: u64,
+    pub lag: u64,
+}

@@ -1,0 +1,248 @@
+//! The parameters of `/statusz`, and the part of a snapshot that they select.
+//!
+//! The filters apply to all lists, so that the view of a server, stream or consumer is one request. Order and paging
+//! apply to the list that `list` names; the others show their first rows.
+
+use super::assets::{AssetRow, ConsumerRow, StreamRow};
+use super::clients::Client;
+use super::links::LinkRow;
+use super::servers::ServerRow;
+use super::snapshot::{Snapshot, Summary, add};
+use crate::base::http::query::Query;
+use crate::services::monitor::history::INTERVAL;
+use crate::services::monitor::parameters;
+use parser::compat::quote::quoted;
+use serde::Serialize;
+use std::cmp::Ordering;
+
+/// The rows of the list that a request names, and those of the others.
+const PAGE_ROWS: usize = 50;
+const FIRST_ROWS: usize = 10;
+
+/// What a request asks for. An empty filter passes everything.
+pub(super) struct Selection<'a> {
+    /// Words, in lower case, of which each must occur in a name or subject of the row.
+    words: Vec<String>,
+    server: &'a str,
+    account: &'a str,
+    stream: &'a str,
+    consumer: &'a str,
+    list: &'a str,
+    sort: &'a str,
+    descending: bool,
+    offset: usize,
+}
+
+#[derive(Serialize)]
+pub(super) struct Document<'a> {
+    #[serde(flatten)]
+    summary: &'a Summary,
+    /// Seconds since the gathering of these figures started.
+    age: f64,
+    servers: Page<'a, ServerRow>,
+    streams: Page<'a, StreamRow>,
+    consumers: Page<'a, ConsumerRow>,
+    links: Page<'a, LinkRow>,
+    /// The busiest connections of this server.
+    clients: &'a [Client],
+    traffic: Traffic,
+}
+
+#[derive(Serialize)]
+struct Page<'a, T> {
+    /// The rows that pass the filters, of which `rows` are those from `offset` on.
+    total: usize,
+    offset: usize,
+    limit: usize,
+    rows: Vec<&'a T>,
+}
+
+/// The client traffic of the selected servers that keep a history.
+#[derive(Serialize)]
+struct Traffic {
+    servers: usize,
+    /// Seconds between two entries of `rates`.
+    interval: u64,
+    /// Per second, oldest first: messages and bytes in, messages and bytes out.
+    rates: Vec<[f64; 4]>,
+}
+
+/// A row's value in a column.
+#[derive(PartialEq, PartialOrd)]
+enum Cell<'a> {
+    Number(f64),
+    Text(&'a str),
+}
+
+/// The name of a column, and how to read it; `None` is an unknown value.
+type Column<T> = (&'static str, fn(&T) -> Option<Cell<'_>>);
+
+fn text(text: &str) -> Option<Cell<'_>> {
+    Some(Cell::Text(text))
+}
+
+fn count(count: u64) -> Option<Cell<'static>> {
+    Some(Cell::Number(count as f64))
+}
+
+const SERVER_COLUMNS: [Column<ServerRow>; 10] = [
+    ("name", |row| text(&row.name)),
+    ("state", |row| count(row.state as u64)),
+    ("connections", |row| count(row.figures.as_ref()?.connections)),
+    ("in", |row| Some(Cell::Number(row.figures.as_ref()?.rates?[0]))),
+    ("out", |row| Some(Cell::Number(row.figures.as_ref()?.rates?[2]))),
+    ("cpu", |row| Some(Cell::Number(row.figures.as_ref()?.cpu))),
+    ("memory", |row| count(row.figures.as_ref()?.memory)),
+    ("stored", |row| count(row.storage.as_ref()?.bytes)),
+    ("free_disk", |row| count(row.storage.as_ref()?.free_disk?)),
+    ("sync", |row| row.storage.as_ref()?.sync_seconds.map(Cell::Number)),
+];
+
+const STREAM_COLUMNS: [Column<StreamRow>; 8] = [
+    ("name", |row| text(&row.name)),
+    ("account", |row| text(&row.account_name)),
+    ("state", |row| count(row.state as u64)),
+    ("leader", |row| text(row.leader.as_ref()?)),
+    ("messages", |row| count(row.figures.as_ref()?.messages)),
+    ("bytes", |row| count(row.figures.as_ref()?.bytes)),
+    ("rate", |row| row.figures.as_ref()?.rate.map(Cell::Number)),
+    ("consumers", |row| count(row.figures.as_ref()?.consumers as u64)),
+];
+
+const CONSUMER_COLUMNS: [Column<ConsumerRow>; 9] = [
+    ("name", |row| text(&row.name)),
+    ("stream", |row| text(&row.stream)),
+    ("account", |row| text(&row.account_name)),
+    ("state", |row| count(row.state as u64)),
+    ("leader", |row| text(row.leader.as_ref()?)),
+    ("pending", |row| count(row.figures.as_ref()?.pending)),
+    ("unacknowledged", |row| count(row.figures.as_ref()?.unacknowledged)),
+    ("redelivered", |row| count(row.figures.as_ref()?.redelivered)),
+    ("rate", |row| row.figures.as_ref()?.rate.map(Cell::Number)),
+];
+
+const LINK_COLUMNS: [Column<LinkRow>; 8] = [
+    ("name", |row| text(&row.name)),
+    ("kind", |row| text(row.kind)),
+    ("server", |row| text(&row.server)),
+    ("account", |row| text(&row.account)),
+    ("state", |row| count(row.state as u64)),
+    ("rtt", |row| row.figures.as_ref()?.rtt_seconds.map(Cell::Number)),
+    ("received", |row| count(row.figures.as_ref()?.received?)),
+    ("sent", |row| count(row.figures.as_ref()?.sent)),
+];
+
+impl<'a> Selection<'a> {
+    /// # Errors
+    /// The text of the 400 answer.
+    pub fn from_query(query: &'a Query) -> Result<Selection<'a>, String> {
+        const MAX_WORDS: usize = 8;
+        let list = query.get("list");
+        if !["", "servers", "streams", "consumers", "links"].contains(&list) {
+            return Err(format!("unknown list {}", quoted(list)));
+        }
+        let words: Vec<String> = query.get("q").split_whitespace().map(str::to_lowercase).collect();
+        if words.len() > MAX_WORDS {
+            return Err(format!("a search has at most {MAX_WORDS} words"));
+        }
+        Ok(Selection {
+            words,
+            server: query.get("server"),
+            account: query.get("account"),
+            stream: query.get("stream"),
+            consumer: query.get("consumer"),
+            list,
+            sort: query.get("sort"),
+            descending: parameters::bool(query, "desc")?,
+            offset: usize::try_from(parameters::uint64(query, "offset")?).unwrap_or(usize::MAX),
+        })
+    }
+
+    /// # Errors
+    /// The list has no column of the name in `sort`.
+    pub fn document<'s>(&self, snapshot: &'s Snapshot) -> Result<Document<'s>, String> {
+        let is_on_server = |name: &str| passes(self.server, name);
+        let servers = snapshot.servers.iter().filter(|row| is_on_server(&row.name));
+        let traffic = Traffic::of(servers.clone());
+        let servers = servers.filter(|row| self.finds([row.name.as_str()].into_iter()));
+        let streams = snapshot.streams.iter().filter(|row| self.selects(row));
+        let consumers = snapshot.consumers.iter();
+        let consumers =
+            consumers.filter(|row| passes(self.consumer, &row.name) && self.selects(row));
+        let links = snapshot.links.iter().filter(|row| {
+            let names = [row.kind, &row.name, &row.server, &row.account];
+            is_on_server(&row.server) && self.finds(names.into_iter())
+        });
+        Ok(Document {
+            summary: &snapshot.summary,
+            age: snapshot.at.elapsed().as_secs_f64(),
+            servers: self.page("servers", servers.collect(), &SERVER_COLUMNS)?,
+            streams: self.page("streams", streams.collect(), &STREAM_COLUMNS)?,
+            consumers: self.page("consumers", consumers.collect(), &CONSUMER_COLUMNS)?,
+            links: self.page("links", links.collect(), &LINK_COLUMNS)?,
+            clients: &snapshot.clients.busiest,
+            traffic,
+        })
+    }
+
+    fn selects<F>(&self, row: &AssetRow<F>) -> bool {
+        let names = [&row.name, &row.stream, &row.account_name];
+        let subjects = row.settings.iter().flat_map(|settings| &settings.subjects);
+        passes(self.account, &row.account)
+            && passes(self.stream, &row.stream)
+            && (self.server.is_empty() || row.replicas.iter().any(|it| it.name == self.server))
+            && self.finds(names.into_iter().chain(subjects).map(String::as_str))
+    }
+
+    fn finds<'t>(&self, texts: impl Iterator<Item = &'t str>) -> bool {
+        if self.words.is_empty() {
+            return true;
+        }
+        let all = texts.collect::<Vec<_>>().join(" ").to_lowercase();
+        self.words.iter().all(|word| all.contains(word))
+    }
+
+    fn page<'s, T>(
+        &self,
+        list: &str,
+        mut rows: Vec<&'s T>,
+        columns: &[Column<T>],
+    ) -> Result<Page<'s, T>, String> {
+        let is_named = list == self.list;
+        if is_named && !self.sort.is_empty() {
+            let column = columns.iter().find(|(name, _)| *name == self.sort);
+            let (_, cell) =
+                column.ok_or_else(|| format!("{list} have no column {}", quoted(self.sort)))?;
+            rows.sort_by(|a, b| match (cell(a), cell(b)) {
+                (Some(a), Some(b)) => {
+                    // No figure is NaN.
+                    let order = a.partial_cmp(&b).unwrap_or(Ordering::Equal);
+                    if self.descending { order.reverse() } else { order }
+                }
+                // Unknown values come last in both directions.
+                (a, b) => a.is_none().cmp(&b.is_none()),
+            });
+        }
+        let (offset, limit) = if is_named { (self.offset, PAGE_ROWS) } else { (0, FIRST_ROWS) };
+        let total = rows.len();
+        Ok(Page { total, offset, limit, rows: rows.into_iter().skip(offset).take(limit).collect() })
+    }
+}
+
+fn passes(filter: &str, name: &str) -> bool {
+    filter.is_empty() || filter == name
+}
+
+impl Traffic {
+    /// Adds the histories up from their ends: a server that has started later has a shorter one.
+    fn of<'s>(servers: impl Iterator<Item = &'s ServerRow>) -> Traffic {
+        let histories: Vec<_> = servers.map(|it| &it.traffic).filter(|it| !it.is_empty()).collect();
+        let mut rates = vec![[0.0; 4]; histories.iter().map(|it| it.len()).max().unwrap_or(0)];
+        for history in &histories {
+            for (sum, own) in rates.iter_mut().rev().zip(history.iter().rev()) {
+                *sum = add(*sum, *own);
+            }
+        }
+        Traffic { servers: histories.len(), interval: INTERVAL.as_secs(), rates }
+    }
+}
