@@ -220,6 +220,11 @@ fn metrics_show_a_replica_that_is_missing() {
     assert_eq!(sample(&metrics, "jetstream_repair_damaged_replicas_total", &[]), Some(0.0));
     let metrics = cluster[follower].monitor_text("/metrics?consumers=true");
     assert!(sample(&metrics, "jetstream_raft_term", &["consumer_name=\"c\""]) >= Some(1.0));
+    assert!(sample(&metrics, "jetstream_server_disk_free_bytes", &[]) > Some(0.0));
+    let names = |kind: &str| -> Vec<&str> {
+        metrics.lines().filter_map(|line| line.strip_prefix(kind)?.split(' ').next()).collect()
+    };
+    assert_eq!(names("# HELP "), names("# TYPE "), "every family has a help text");
 
     cluster.kill(lost);
     let mut client = cluster.client(leader);

@@ -8,10 +8,13 @@
 //! they are left out unless asked for because each of them makes new series. Accounts are shown up to
 //! [`MAX_ACCOUNTS`].
 //!
+//! Every family has a line in `metrics/help.txt`.
+//!
 //! Histograms are either computed at scrape time (pending bytes and round-trip times of connections), or recorded
 //! by each reactor once per pass; nothing is recorded per message.
 
 mod families;
+mod help;
 mod jetstream;
 mod raft;
 
@@ -311,6 +314,11 @@ fn all_connections(figures: &mut Figures, server: &ServerServices) {
         if !client.rtt().is_zero() {
             rtt.record(u64::try_from(client.rtt().as_nanos()).unwrap_or(u64::MAX));
         }
+    }
+    if server.mqtt().is_some() {
+        let devices = clients.iter().filter(|client| !client.speaks_nats());
+        let sessions = devices.filter(|client| !client.details().mqtt_client.is_empty());
+        figures.gauge("mqtt_sessions_connected", sessions.count());
     }
     let count = clients.len();
     let counts =

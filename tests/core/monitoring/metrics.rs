@@ -4,14 +4,20 @@ use crate::monitoring::{Monitored, request_with, start, start_with};
 use std::collections::BTreeMap;
 use support::wait_until;
 
-/// Samples by name and labels, checked to be well-formed and grouped by family.
+/// Samples by name and labels, checked to be well-formed and grouped by family, each with a help text.
 fn samples(text: &str) -> BTreeMap<String, f64> {
     let mut family = String::new();
     let mut seen = Vec::new();
     let mut samples = BTreeMap::new();
+    let mut described = "";
     for line in text.lines() {
+        if let Some(rest) = line.strip_prefix("# HELP ") {
+            described = rest.split_once(' ').expect("a text").0;
+            continue;
+        }
         if let Some(rest) = line.strip_prefix("# TYPE ") {
             let (name, kind) = rest.split_once(' ').unwrap();
+            assert_eq!(described, name, "add it to metrics/help.txt");
             assert!(["gauge", "counter", "histogram"].contains(&kind), "{line}");
             assert!(!seen.contains(&name.to_owned()), "{name} comes twice");
             seen.push(name.to_owned());

@@ -18,6 +18,10 @@ fn clients_are_shown_with_their_ids() {
     assert_eq!(subjects, ["a", "a.>"]);
     assert_eq!(server.monitor("/connz?mqtt_client=other")["connections"], serde_json::json!([]));
     assert_eq!(server.monitor("/varz")["mqtt"]["ack_wait"], 10_000_000_000_u64);
+    let _other = server.client("");
+    let metrics = server.monitor_text("/metrics");
+    let connected = metrics.lines().find(|it| it.starts_with("gnatsd_mqtt_sessions_connected{"));
+    assert!(connected.is_some_and(|line| line.ends_with("} 1")), "{connected:?}");
 }
 
 #[test]

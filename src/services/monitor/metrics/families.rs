@@ -1,5 +1,6 @@
 //! Families of samples as text: each has one buffer, into which its samples are written as they come.
 
+use super::help;
 use crate::base::histogram::Snapshot;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -58,6 +59,7 @@ pub struct Families {
 
 struct Family {
     kind: &'static str,
+    help: Option<&'static str>,
     samples: String,
 }
 
@@ -115,7 +117,8 @@ impl Families {
     fn family(&mut self, prefix: &str, rest: &str, kind: &'static str) -> (String, &mut String) {
         let name = format!("{}_{rest}", self.prefix.as_deref().unwrap_or(prefix));
         let family = self.by_name.entry(name.clone());
-        (name, &mut family.or_insert_with(|| Family { kind, samples: String::new() }).samples)
+        let new = || Family { kind, help: help::of(prefix, rest), samples: String::new() };
+        (name, &mut family.or_insert_with(new).samples)
     }
 
     /// A gauge with labels as [`labelled`] makes them.
@@ -192,7 +195,8 @@ impl Families {
 
     /// All of them as text.
     pub fn encode(self, format: Format) -> Vec<u8> {
-        let length = self.by_name.iter().map(|(name, f)| name.len() + f.samples.len() + 32).sum();
+        let length =
+            self.by_name.iter().map(|(name, f)| 2 * name.len() + f.samples.len() + 160).sum();
         let mut out = String::with_capacity(length);
         for (name, family) in self.by_name {
             // A counter's family name includes `_total` in the Prometheus format, but not in OpenMetrics.
@@ -200,6 +204,9 @@ impl Families {
                 (Format::Prometheus, "counter") => "_total",
                 _ => "",
             };
+            if let Some(help) = family.help {
+                let _ = writeln!(out, "# HELP {name}{ending} {help}");
+            }
             let _ = writeln!(out, "# TYPE {name}{ending} {}", family.kind);
             out.push_str(&family.samples);
         }
@@ -241,6 +248,14 @@ mod tests {
             text(Format::Prometheus),
             format!("# TYPE nats_a_total counter\nnats_a_total{{}} 7\n{gauge}")
         );
+    }
+
+    #[test]
+    fn a_family_keeps_its_help_text_under_another_prefix() {
+        let mut families = Families::new("nats");
+        families.counter("process", "cpu_seconds", "", 1);
+        let text = String::from_utf8(families.encode(Format::Prometheus)).unwrap();
+        assert!(text.starts_with("# HELP nats_cpu_seconds_total Processor time "), "{text}");
     }
 
     #[test]

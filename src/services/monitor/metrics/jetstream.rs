@@ -4,7 +4,8 @@
 
 use super::families::{Families, Labels, labelled};
 use super::{Figures, MAX_ACCOUNTS, NANOS_PER_SECOND, fields};
-use crate::services::monitor::jetstream::running;
+use crate::connections::mqtt::names::SESSIONS;
+use crate::services::monitor::jetstream::{free_disk, running};
 use crate::services::monitor::jsz::{JszOptions, RequestedDetails, account_details, jsz};
 use crate::services::server::ServerServices;
 use serde_json::Value;
@@ -124,6 +125,11 @@ pub(super) fn all(
         families.gauge(PREFIX, &format!("server_{figure}"), &shown, value);
     }
     let Some(handle) = running(server) else { return Ok(()) };
+    if let Some(bytes) = free_disk(&handle) {
+        // Without the labels of the meta leader, which would end the series at each election.
+        let labels = labelled(&[("server_id", name), ("server_name", name)]);
+        families.gauge(PREFIX, "server_disk_free_bytes", &labels, bytes);
+    }
     if let Some(meta) = &meta {
         super::raft::all(families, &handle, meta, name, consumers);
     }
@@ -173,6 +179,9 @@ fn stream(
     let shown = labelled(&labels);
     for (figure, pointer) in STREAM {
         families.gauge(PREFIX, &format!("stream_{figure}"), &shown, number(detail, pointer));
+    }
+    if text(detail, "/name") == SESSIONS {
+        families.gauge(PREFIX, "mqtt_sessions_stored", &shown, number(detail, "/state/messages"));
     }
     let mut origin = |kind: &str, from: &Value| {
         let keys = ["api", "deliver", "name"].map(|key| format!("{kind}_{key}"));

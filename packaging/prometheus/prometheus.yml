@@ -1,0 +1,16 @@
+# Scrapes three servers and evaluates the alert rules. Change the targets to your monitoring ports.
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  # NatsServerDown in alerts.yml needs this name.
+  - job_name: nats
+    params:
+      # About 25 series for each replica of a consumer. Leave it out where consumers are many or short-lived.
+      consumers: ["true"]
+    static_configs:
+      - targets: ["nats-0:8222", "nats-1:8222", "nats-2:8222"]
