@@ -26,7 +26,7 @@ const percent = (n) => n.toFixed(1) + " %";
 const many = (n, one) => `${count(n)} ${one}${n === 1 ? "" : "s"}`;
 const limit = (n, show) => (n > 0 ? show(n) : "none");
 const nanoseconds = (n) => duration(n / 1e9);
-const ago = (seconds) => (seconds == null ? "never" : seconds < 1 ? "now" : duration(seconds) + " ago");
+const ago = (seconds) => (seconds == null ? "never" : seconds < 1 ? "just now" : duration(seconds) + " ago");
 
 function duration(seconds) {
   if (seconds < 1) return (seconds * 1000).toFixed(seconds < 0.01 ? 2 : 0) + " ms";
@@ -85,6 +85,7 @@ const consumerLink = ({ account, stream, name }) => link(address("consumer", { a
 
 const STATES = {
   ok: ["OK", "good"],
+  starting: ["Starting", ""],
   paused: ["Paused", ""],
   behind: ["Behind", "warn"],
   stalled: ["Stalled", "bad"],

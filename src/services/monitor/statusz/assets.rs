@@ -10,15 +10,20 @@ use super::reports::{self, Clock, Group, Replica};
 use super::servers::ServerRow;
 use crate::services::monitor::history::per_second;
 use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
+use jetstream::util::time::DateTime;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 /// A consumer keeps up if it would deliver its pending messages within this many seconds.
 const KEEPS_UP_SECONDS: f64 = 3.0;
 /// A replica that is not current counts as behind when it lacks this many entries, or has been silent for this many
 /// nanoseconds. A busy follower always lacks a few.
 const BEHIND: (u64, u64) = (100, 3_000_000_000);
+/// An asset that was created within this time need not have a leader yet. Clients create consumers all the time, and
+/// each would raise an alert.
+const NEW: Duration = Duration::from_secs(5);
 /// The most subjects of one row, and the most characters of each.
 const MAX_SUBJECTS: (usize, usize) = (10, 200);
 
@@ -169,6 +174,8 @@ type Key<'a> = (&'a str, &'a str, &'a str);
 struct Evidence<'a, T> {
     /// Its peers by its assignment, and how many it should have.
     assigned: Option<(Vec<String>, usize)>,
+    /// See [`NEW`].
+    is_new: bool,
     settings: Option<Settings>,
     reports: Vec<Report<'a, T>>,
 }
@@ -192,7 +199,7 @@ struct Verdict<'a, T> {
 
 impl<T> Default for Evidence<'_, T> {
     fn default() -> Self {
-        Evidence { assigned: None, settings: None, reports: Vec::new() }
+        Evidence { assigned: None, is_new: false, settings: None, reports: Vec::new() }
     }
 }
 
@@ -251,6 +258,8 @@ impl<T> Evidence<'_, T> {
             named.peek().is_some() && named.all(|it| it.is_empty() || is_offline(it));
         let state = if leader.is_some() {
             if problems.is_empty() { State::Ok } else { State::Degraded }
+        } else if self.is_new && problems.is_empty() {
+            State::Starting
         } else if is_leaderless || 2 * with_role(Role::Offline).count() >= peers.len() {
             problems.insert(0, "no leader".to_owned());
             State::Unavailable
@@ -263,7 +272,7 @@ impl<T> Evidence<'_, T> {
 }
 
 fn role_of(seen: &Replica) -> Role {
-    let is_far = seen.lag >= BEHIND.0 || seen.active == 0 || seen.active > BEHIND.1;
+    let is_far = seen.lag >= BEHIND.0 || seen.active > BEHIND.1 || seen.pending;
     match seen {
         Replica { offline: true, .. } => Role::Offline,
         Replica { current: false, .. } if is_far => Role::Behind,
@@ -287,16 +296,20 @@ impl<'a> Assets<'a> {
             let names = |group: &cluster::meta::group::Group| {
                 group.peers.iter().map(|peer| nodes.names(&[*peer])).collect()
             };
+            let is_new =
+                |created: DateTime| gathered.clock.saturating_since(created.to_timestamp()) < NEW;
             for stream in assignments.all() {
                 let own = &stream.assignment;
                 let evidence = assets.streams.entry((own.account(), own.name(), own.name()));
                 let evidence = evidence.or_default();
                 evidence.assigned = Some((names(&own.group), own.replicas()));
+                evidence.is_new = is_new(own.created);
                 evidence.settings = Some(Settings::of_stream(&own.stream.config));
                 for consumer in stream.consumers.values().filter(|it| !it.consumer.config.direct) {
                     let key = (own.account(), own.name(), consumer.name.as_str());
                     let evidence = assets.consumers.entry(key).or_default();
                     evidence.assigned = Some((names(&consumer.group), 1));
+                    evidence.is_new = is_new(consumer.created);
                     evidence.settings = Some(Settings::of_consumer(&consumer.consumer.config));
                 }
             }
@@ -493,7 +506,8 @@ mod tests {
             info: &(),
         });
         let assigned = Some((peers.chars().map(String::from).collect(), peers.len()));
-        let evidence = Evidence { assigned, settings: None, reports: reports.collect() };
+        let evidence =
+            Evidence { assigned, is_new: false, settings: None, reports: reports.collect() };
         let verdict = evidence.verdict(&|name| offline.contains(name));
         (verdict.state, verdict.leader.map(|leader| leader.server.to_owned()))
     }
@@ -520,9 +534,17 @@ mod tests {
     }
 
     #[test]
+    fn a_new_asset_has_time_to_elect_a_leader_unless_its_server_is_offline() {
+        let assigned = Some((vec!["a".to_owned()], 1));
+        let new = Evidence::<()> { assigned, is_new: true, ..Evidence::default() };
+        assert_eq!(new.verdict(&|_| false).state, State::Starting);
+        assert_eq!(new.verdict(&|_| true).state, State::Unavailable);
+    }
+
+    #[test]
     fn a_busy_follower_that_lacks_a_few_entries_is_current() {
         let role = |lag, active| role_of(&Replica { lag, active, ..Replica::default() });
-        assert_eq!(role(3, 1_000), Role::Current);
-        assert_eq!([role(100, 1_000), role(3, 4_000_000_000), role(0, 0)], [Role::Behind; 3]);
+        assert_eq!([role(3, 1_000), role(1, 0)], [Role::Current; 2]);
+        assert_eq!([role(100, 1_000), role(3, 4_000_000_000)], [Role::Behind; 2]);
     }
 }

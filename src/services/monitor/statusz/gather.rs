@@ -6,6 +6,7 @@
 
 use super::assets::Settings;
 use super::reports::{Gatewayz, Healthz, Jsz, Leafz, Varz, extended_varz};
+use crate::core::delivery::Kind;
 use crate::services::monitor::healthz::{HealthzOptions, healthz};
 use crate::services::monitor::jetstream::running;
 use crate::services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
@@ -14,6 +15,7 @@ use crate::services::server::ServerServices;
 use crate::services::system::PendingReply;
 use cluster::meta::Assignments;
 use cluster::meta::nodes::Nodes;
+use jetstream::util::time::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -33,6 +35,8 @@ const TIMEOUT_PER_ITEM: Duration = Duration::from_millis(1);
 /// What one gathering has found.
 pub(super) struct Gathered {
     pub started: Instant,
+    /// The same moment by this server's clock.
+    pub clock: Timestamp,
     /// By name.
     pub servers: BTreeMap<String, Report>,
     /// The meta group's state, if this server is a member.
@@ -123,16 +127,18 @@ fn ask<'a, T: Serialize>(
 /// Gathers the documents. Takes as long as the slowest server, within the timeouts.
 pub(super) fn gather(server: &ServerServices) -> Gathered {
     let started = Instant::now();
-    let meta = running(server).and_then(|handle| handle.ask(|shard, _, _| shard.meta_state())?);
+    let clock =
+        Timestamp::from_nanos(jiff::Timestamp::now().as_nanosecond().try_into().unwrap_or(0));
+    let meta_state = || running(server)?.ask(|shard, _, _| shard.meta_state())?;
     let mut servers = BTreeMap::<String, Report>::new();
-    if let Some((_, nodes, members)) = &meta {
+    if let Some((_, nodes, members)) = &meta_state() {
         for peer in members {
             let online = nodes.get(*peer).filter(|node| node.online);
             let id = online.map(|node| node.server_id.clone()).unwrap_or_default();
             servers.insert(nodes.names(&[*peer]), Report { id, ..Report::default() });
         }
     }
-    for link in server.links.of_kind(crate::core::delivery::Kind::Router) {
+    for link in server.links.of_kind(Kind::Router) {
         servers.entry(link.shown.server_name.clone()).or_default().id =
             link.shown.server_id.clone();
     }
@@ -146,8 +152,9 @@ pub(super) fn gather(server: &ServerServices) -> Gathered {
     gather_totals(server, &mut asked);
     asked.retain(|report| report.varz.is_some());
     let items = gather_details(server, &mut asked);
-    let meta = meta.map(|(assignments, nodes, _)| (assignments, nodes));
-    Gathered { started, servers, meta, items }
+    // Read last, so that an asset that was deleted meanwhile does not seem to have lost its leader.
+    let meta = meta_state().map(|(assignments, nodes, _)| (assignments, nodes));
+    Gathered { started, clock, servers, meta, items }
 }
 
 fn gather_totals(server: &ServerServices, reports: &mut [&mut Report]) {

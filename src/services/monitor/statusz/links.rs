@@ -4,6 +4,7 @@ use super::State;
 use super::gather::Report;
 use super::reports::Connection;
 use crate::base::config::text::parse_duration;
+use crate::base::listen::host_port;
 use crate::core::account::GLOBAL_ACCOUNT;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -38,7 +39,7 @@ pub(super) fn rows(reports: &BTreeMap<String, Report>) -> Vec<LinkRow> {
         let Some(varz) = &report.varz else { continue };
         let mut add = |kind, name: &str, account: &str, state, found: Option<&Connection>| {
             let figures = found.map(|found| Figures {
-                address: crate::base::listen::host_port(&found.ip, found.port),
+                address: host_port(&found.ip, found.port),
                 rtt_seconds: parse_duration(&found.rtt).ok().map(|it| it.as_nanos() as f64 / 1e9),
                 received: (kind == "leafnode").then_some(found.in_msgs),
                 sent: found.out_msgs,

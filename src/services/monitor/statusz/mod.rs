@@ -62,6 +62,8 @@ struct Cache {
 #[serde(rename_all = "lowercase")]
 enum State {
     Ok,
+    /// A stream or consumer was just created, and no leader has reported it yet.
+    Starting,
     /// A consumer is paused.
     Paused,
     /// A consumer has more pending messages than it delivers within a few seconds.

@@ -54,10 +54,11 @@ impl TryFrom<String> for Clock {
 }
 
 impl Clock {
-    /// The time since `earlier`; `None` unless that is earlier, and not Go's zero time.
+    /// The time since `earlier`; `None` if that is Go's zero time. A document is stamped before it is filled, so a time in
+    /// it may be a little later: that counts as no time.
     pub fn since(self, earlier: Clock) -> Option<std::time::Duration> {
-        let passed = self.0.duration_since(earlier.0);
-        (passed.is_positive() && earlier.0.as_second() > 0).then(|| passed.unsigned_abs())
+        let passed = self.0.duration_since(earlier.0).try_into().unwrap_or_default();
+        (earlier.0.as_second() > 0).then_some(passed)
     }
 }
 
@@ -242,7 +243,23 @@ pub(super) struct Replica {
     pub name: String,
     pub current: bool,
     pub offline: bool,
-    /// Nanoseconds since the leader heard from it; 0 if it never has.
+    /// It has not joined the group yet.
+    pub pending: bool,
+    /// Nanoseconds since the leader heard from it.
     pub active: u64,
     pub lag: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delivery_during_the_report_is_recent_and_the_zero_time_is_never() {
+        let at = |text: &str| Clock::try_from(text.to_owned()).expect("a time");
+        let seconds = |text| at("2026-01-01T00:00:09Z").since(at(text)).map(|it| it.as_secs());
+        assert_eq!(seconds("2026-01-01T00:00:02Z"), Some(7));
+        assert_eq!(seconds("2026-01-01T00:00:10Z"), Some(0));
+        assert_eq!(seconds("0001-01-01T00:00:00Z"), None);
+    }
 }

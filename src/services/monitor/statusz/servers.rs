@@ -131,7 +131,8 @@ impl Figures {
         });
         let rates = counters
             .zip(previous)
-            .and_then(|(after, (at, before))| Some(rates(&before, &after, varz.now.since(at)?)));
+            .and_then(|(after, (at, before))| Some(rates(&before, &after, varz.now.since(at)?)))
+            .or(varz.status_page.traffic.last().copied());
         Figures {
             id: varz.server_id.clone(),
             version: varz.version.clone(),
