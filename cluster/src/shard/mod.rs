@@ -523,6 +523,10 @@ impl ClusterState {
     }
 
     fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
+        if let GroupEvent::Notice(group, notice) = &event {
+            let asset = self.assets.registry().get(id).map(|running| &running.asset);
+            return groups::notify(group, asset, notice, cx.nodes, cx.out);
+        }
         if id == cx.meta.id() {
             return self.on_meta_event(event, cx);
         }

@@ -21,6 +21,7 @@ use crate::meta::group::Group;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use crate::shard::monitor::peer_changes;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
 use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, Level, StreamEntry, StreamId};
@@ -385,6 +386,10 @@ impl Hosting {
                 }
                 let (id, is_new) =
                     cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out)?;
+                let is_restart = self.is_starting && created.to_timestamp() < cx.since;
+                if is_new && !is_replica && is_restart {
+                    peer_changes::log_recreated(new, &cx.settings.server_name, cx.out);
+                }
                 if !is_new && !is_replica {
                     let assigned = cx.meta.assignments().stream(account, new.name());
                     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();

@@ -22,7 +22,7 @@ use super::assets::{Files, orphans};
 use super::control::asset;
 use super::groups::GroupEvent;
 use super::groups::job::Opening;
-use super::monitor::advisories;
+use super::monitor::{advisories, peer_changes};
 use super::{ClusterContext, ClusterState, MetaCompaction, ServerShard};
 use crate::meta::op::Op;
 use crate::raft::Config;
@@ -119,7 +119,7 @@ impl ClusterState {
                 cx.out.log(Level::Info, &format!("JetStream cluster {text}"));
             }
             // The removal is handled when its entry is applied.
-            GroupEvent::Removed => {}
+            GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail_meta(error, cx),
         }
     }
@@ -171,6 +171,7 @@ impl ClusterState {
                             audit_deletion(&op, cx);
                         }
                         let changes = cx.meta.apply(op, is_own);
+                        peer_changes::log(&changes, cx.nodes, cx.out);
                         cx.distribute(&changes, Origin::Log);
                     }
                     Err(error) => return self.fail_meta(error.to_string(), cx),
@@ -256,14 +257,19 @@ impl ClusterState {
     /// Handles a new member of the meta group, which may take the missing replicas of streams.
     fn server_added(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         if cx.nodes.get(peer).is_none_or(|node| node.room.is_none()) {
-            self.servers.await_statistics(peer);
-        } else if cx.meta.leads() {
+            return self.servers.await_statistics(peer);
+        }
+        let name = cx.nodes.names(&[peer]);
+        cx.out.log(Level::Info, &format!("JetStream cluster added server {name}"));
+        if cx.meta.leads() {
             self.reconciler.heal_streams(Some(peer), cx);
         }
     }
 
     /// Heals streams and answers the request once the meta group has committed a server's removal.
     fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
+        let name = cx.nodes.names(&[peer]);
+        cx.out.log(Level::Warn, &format!("JetStream cluster removed server {name}"));
         self.usage.forget_peer(peer, cx.engine);
         if cx.meta.leads() {
             self.reconciler.heal_streams(None, cx);

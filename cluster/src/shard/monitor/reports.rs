@@ -1,12 +1,14 @@
 //! What monitoring shows of the cluster: `meta_cluster`, `/raftz`, the peers in `/jsz`, and the streams that the
-//! status page warns of.
+//! metrics count as degraded.
 //!
 //! Every report is this server's view. Only a group's leader knows the progress of the other members.
 
 use super::info::ClusterView;
+use crate::meta::Assignments;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
+use crate::meta::nodes::Nodes;
 use crate::raft::types::PeerId;
 use crate::raft::{Raft, State, Time};
 use crate::shard::context::Services;
@@ -174,6 +176,14 @@ impl ServerShard {
     pub fn meta_report(&self, now: Timestamp) -> Option<MetaReport> {
         let cluster = self.meta_shard()?;
         Some(cluster.view(&self.engine, now).meta_report(cluster.state.router.waiting()))
+    }
+
+    /// The assignments of the whole cluster, the known servers, and the members of the meta group; `None` on any shard
+    /// but the meta shard. The assignments are shared, not copied.
+    pub fn meta_state(&self) -> Option<(Assignments, Nodes, Vec<PeerId>)> {
+        let Services { meta, nodes, groups, shards, .. } = &self.meta_shard()?.services;
+        let members = shards.meta_members(meta, groups).to_vec();
+        Some((meta.assignments().clone(), nodes.clone(), members))
     }
 
     /// A value that is cheap to compute and changes with the main figures of [`ServerShard::meta_report`].

@@ -151,7 +151,7 @@ impl ConsumerReplica {
             }
             GroupEvent::Leader(_) => {}
             // The assignment decides whether the replica is removed.
-            GroupEvent::Removed => {}
+            GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail(error, cx),
         }
     }

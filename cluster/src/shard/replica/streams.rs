@@ -150,7 +150,7 @@ impl StreamReplica {
                 }
             }
             // The assignment decides whether the replica is removed.
-            GroupEvent::Removed => {}
+            GroupEvent::Removed | GroupEvent::Notice(..) => {}
             GroupEvent::Failed(error) => self.fail(error, work, cx),
         }
     }
