@@ -133,7 +133,7 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes everything on the file system of `dir` durable, whichever process wrote it (`syncfs`).
+    /// Makes everything below `dir` durable, whichever process wrote it (`syncfs` on Linux).
     fn sync_file_system(&self, dir: &Path) -> io::Result<()>;
 
     /// The free space in bytes on the file system of `path`, if known.

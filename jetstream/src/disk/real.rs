@@ -7,10 +7,8 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::LazyLock;
 
-use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::sys::resource::{Resource, getrlimit};
-use nix::sys::statvfs::statvfs;
+use platform::DiskSpace;
 
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode};
 
@@ -50,13 +48,7 @@ impl DiskFile for RealFile {
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
-        let (Ok(offset), Ok(len)) = (i64::try_from(offset), i64::try_from(len)) else {
-            return Ok(());
-        };
-        match fallocate(&self.0, FallocateFlags::FALLOC_FL_KEEP_SIZE, offset, len) {
-            Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::EINVAL) => Ok(()),
-            reserved => reserved.map_err(io::Error::from),
-        }
+        platform::reserve(&self.0, offset, len)
     }
 
     fn may_stay_open(&self) -> bool {
@@ -86,8 +78,7 @@ impl Disk for RealDisk {
 
     fn read_ahead(&self, path: &Path) {
         if let Ok(file) = File::open(path) {
-            let advice = PosixFadviseAdvice::POSIX_FADV_WILLNEED;
-            let _ = posix_fadvise(file, 0, 0, advice);
+            platform::read_ahead(&file);
         }
     }
 
@@ -133,7 +124,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
-        Ok(nix::unistd::syncfs(File::open(dir)?)?)
+        platform::sync_tree(dir)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -141,7 +132,6 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self, path: &Path) -> Option<u64> {
-        let found = statvfs(path).ok()?;
-        Some(found.blocks_available().saturating_mul(found.fragment_size()))
+        Some(DiskSpace::of(path).ok()?.free_bytes)
     }
 }

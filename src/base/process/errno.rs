@@ -56,7 +56,7 @@ pub fn errno_text(number: i32) -> String {
     known.map_or_else(|| format!("errno {number}"), |(_, text)| (*text).to_owned())
 }
 
-/// Linux error numbers a server can meet; anything else shows as `errno <n>`.
+/// Error numbers a server can meet; anything else shows as `errno <n>`.
 const KNOWN: &[(i32, &str)] = &[
     (libc::EPERM, "operation not permitted"),
     (libc::ENOENT, "no such file or directory"),
@@ -131,9 +131,12 @@ const KNOWN: &[(i32, &str)] = &[
     (libc::EALREADY, "operation already in progress"),
     (libc::EINPROGRESS, "operation now in progress"),
     (libc::ESTALE, "stale NFS file handle"),
+    #[cfg(target_os = "linux")]
     (libc::EUCLEAN, "structure needs cleaning"),
+    #[cfg(target_os = "linux")]
     (libc::EREMOTEIO, "remote I/O error"),
     (libc::EDQUOT, "disk quota exceeded"),
+    #[cfg(target_os = "linux")]
     (libc::ENOMEDIUM, "no medium found"),
     (libc::ECANCELED, "operation canceled"),
 ];

@@ -28,14 +28,9 @@ pub fn raise_open_files() -> io::Result<OpenFiles> {
     Ok(OpenFiles { soft: hard, hard })
 }
 
-/// How many descriptors the process holds, and how many it may; None where `/proc` is not mounted.
+/// How many descriptors the process holds, and how many it may; None where the system does not tell.
 pub fn open_files() -> Option<(u64, u64)> {
-    const DESCRIPTORS: &str = "/proc/self/fd";
-    let open = match std::fs::metadata(DESCRIPTORS).ok()?.len() {
-        // Before Linux 6.2 they have to be counted. Reading the directory takes one itself.
-        0 => std::fs::read_dir(DESCRIPTORS).ok()?.count().saturating_sub(1) as u64,
-        open => open,
-    };
+    let open = platform::open_descriptors()?;
     let (soft, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     Some((open, soft))
 }
@@ -54,10 +49,8 @@ pub fn kept_descriptors() -> (RawFd, RawFd) {
 }
 
 /// The machine's memory in bytes; 0 when unknown.
-///
-/// Asked of the kernel directly, since `/proc/meminfo` is hidden from hardened services.
 pub fn total_memory_bytes() -> u64 {
-    nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total())
+    platform::memory_bytes().unwrap_or(0)
 }
 
 /// The memory that the process may use, in bytes: the machine's, or what its container or service is

@@ -1,8 +1,7 @@
 //! Telling systemd that the server is ready (`Type=notify`): a datagram to the socket that it names.
 
 use std::io;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
 
 /// Tells systemd that clients can connect, if the server is one of its services.
 ///
@@ -16,16 +15,15 @@ pub fn ready() -> io::Result<()> {
 }
 
 fn send_ready(socket: &str) -> io::Result<()> {
-    let address = match socket.strip_prefix('@') {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(socket)?,
-    };
+    let address = platform::socket_address(socket)?;
     UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(|_| ())
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::SocketAddr;
 
     #[test]
     fn sockets_have_a_path_or_an_abstract_name() {

@@ -1,9 +1,14 @@
 //! What the process uses of processor and memory, as `/varz` and the server statistics show it.
 //!
 //! The driver calls [`CpuMeter::sample`] about once a second; readers take the last figure. All
-//! of it comes from `/proc/self/stat`, which stays readable for hardened services.
+//! of it comes from `/proc/self/stat`, which stays readable for hardened services. Without
+//! that file, only the processor time is known.
 
+pub use platform::uptime;
+
+use nix::time::{ClockId, clock_gettime};
 use std::fs;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Clock ticks per second in `/proc`: fixed by the kernel's interface.
@@ -28,9 +33,26 @@ impl ProcessStat {
         Duration::from_millis(self.cpu_ticks.saturating_mul(1000 / TICKS_PER_SECOND))
     }
 
-    /// Reads the figures of this process; None where `/proc` is not mounted.
+    /// Reads the figures of this process; None where the system tells nothing.
     pub fn read() -> Option<Self> {
-        Self::parse(&fs::read_to_string("/proc/self/stat").ok()?, page_bytes())
+        match fs::read_to_string("/proc/self/stat") {
+            Ok(stat) => Self::parse(&stat, page_bytes()),
+            Err(_) => Self::from_clocks(),
+        }
+    }
+
+    /// The first reading stands in for the start of the process, and the sizes are 0.
+    fn from_clocks() -> Option<Self> {
+        static FIRST_READING: OnceLock<Duration> = OnceLock::new();
+        let ticks = |time: Duration| {
+            u64::try_from(time.as_millis()).ok().map(|millis| millis / (1000 / TICKS_PER_SECOND))
+        };
+        let now = uptime()?;
+        Some(ProcessStat {
+            cpu_ticks: ticks(clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).ok()?.into())?,
+            start_ticks: ticks(*FIRST_READING.get_or_init(|| now))?,
+            ..ProcessStat::default()
+        })
     }
 
     fn parse(stat: &str, page_bytes: u64) -> Option<Self> {
@@ -51,11 +73,6 @@ fn page_bytes() -> u64 {
     use nix::unistd::{SysconfVar, sysconf};
     let size = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
     size.and_then(|size| u64::try_from(size).ok()).unwrap_or(4096)
-}
-
-/// Time since the machine booted; None when the kernel does not tell.
-pub fn uptime() -> Option<Duration> {
-    Some(nix::sys::sysinfo::sysinfo().ok()?.uptime())
 }
 
 /// Turns successive readings into a load figure. The first covers the life of the process, each
@@ -132,6 +149,15 @@ mod tests {
         let resident = ProcessStat::read().expect("proc is mounted").resident_bytes;
         // Other tests of this process allocate meanwhile.
         assert!(resident.abs_diff(kib.expect("a number") * 1024) < 64 << 20);
+    }
+
+    #[test]
+    fn without_proc_the_clocks_tell_the_same_processor_time() {
+        let read = || ProcessStat::read().expect("proc is mounted").cpu_ticks;
+        while read() < 10 {}
+        let (before, found, after) = (read(), ProcessStat::from_clocks().expect("clocks"), read());
+        // `/proc` rounds user and system time down separately.
+        assert!((before - 2..=after + 2).contains(&found.cpu_ticks), "{before} {found:?} {after}");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use crate::base::config::options::Options;
 use crate::base::config::options::jetstream::{JetStreamOptions, MAX_SHARDS, StoreCipher};
+use crate::base::info::VERSION;
 use crate::base::process::limits;
-use crate::base::process::version::VERSION;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::server::ServerCore;
 use cluster::meta::placement::Rules;
@@ -15,6 +15,7 @@ use jetstream::shard::{AccountSpec, Commit, Keys, Settings, Tiers};
 use jetstream::store::file::encryption::Cipher;
 use jetstream::stream::context::BatchLimits;
 use nix::unistd::{AccessFlags, access};
+use platform::DiskSpace;
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -161,8 +162,7 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
 fn disk_reserve_bytes(options: &Options) -> u64 {
     const MAX_BYTES: u64 = 64 << 20;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
-    let disk = nix::sys::statvfs::statvfs(&dir);
-    disk.map_or(0, |disk| MAX_BYTES.min(disk.blocks().saturating_mul(disk.fragment_size()) / 16))
+    DiskSpace::of(&dir).map_or(0, |disk| MAX_BYTES.min(disk.total_bytes / 16))
 }
 
 pub(super) fn meta_compaction(o: &JetStreamOptions) -> MetaCompaction {
@@ -314,9 +314,7 @@ fn three_quarters(bytes: i64) -> i64 {
 
 /// Bytes that unprivileged users can still write where `dir` is.
 pub(super) fn free_disk(dir: &Path) -> Option<i64> {
-    let found = nix::sys::statvfs::statvfs(dir).ok()?;
-    let bytes = u128::from(found.blocks_available()) * u128::from(found.fragment_size());
-    i64::try_from(bytes).ok()
+    i64::try_from(DiskSpace::of(dir).ok()?.free_bytes).ok()
 }
 
 /// Bytes that the files of a store directory take on the disk, as far as they can be seen. Those of consumers are left

@@ -61,12 +61,11 @@ impl Sampler {
     /// # Errors
     /// When there is one already, or the system refuses.
     pub fn start() -> Result<Sampler, String> {
+        let own_thread = platform::thread_id().ok_or("cpu profiling needs Linux")?;
         let zeroes = ManuallyDrop::new(vec![0_usize; RECORD_WORDS]);
         let start = zeroes.as_ptr().cast_mut().cast::<AtomicUsize>();
         // SAFETY: the vector is not used any more, and an atomic word is laid out like a word.
         let words = unsafe { Vec::from_raw_parts(start, zeroes.len(), zeroes.capacity()) };
-        // SAFETY: `gettid` has no preconditions.
-        let own_thread = unsafe { libc::gettid() };
         let left_out = code_left_out();
         let record = Record { words, next: AtomicUsize::new(0), own_thread, left_out };
         let record = Box::into_raw(Box::new(record));
@@ -79,7 +78,7 @@ impl Sampler {
         let sampler = Sampler(());
         let flags = SaFlags::SA_SIGINFO | SaFlags::SA_RESTART;
         handle(SigHandler::SigAction(take_sample), flags)
-            .and_then(|()| set_timer(1_000_000 / FREQUENCY))
+            .and_then(|()| set_timer(1_000_000 / FREQUENCY as i32))
             .map_err(|e| e.desc().to_owned())?;
         Ok(sampler)
     }
@@ -117,8 +116,8 @@ fn handle(handler: SigHandler, flags: SaFlags) -> Result<(), Errno> {
 }
 
 /// Has a signal sent each time the process has used so many microseconds; 0 for none.
-fn set_timer(microseconds: i64) -> Result<(), Errno> {
-    let time = libc::timeval { tv_sec: 0, tv_usec: microseconds };
+fn set_timer(microseconds: i32) -> Result<(), Errno> {
+    let time = libc::timeval { tv_sec: 0, tv_usec: microseconds.into() };
     let timer = libc::itimerval { it_interval: time, it_value: time };
     // SAFETY: the timer is read, and there is no place for the old one.
     Errno::result(unsafe { libc::setitimer(libc::ITIMER_PROF, &timer, null_mut()) }).map(drop)
@@ -146,27 +145,16 @@ extern "C" fn take_sample(_: c_int, _: *mut siginfo_t, context: *mut c_void) {
     WRITING.fetch_add(1, Ordering::SeqCst);
     // SAFETY: the record is not freed as long as WRITING is not zero.
     if let Some(record) = unsafe { RECORD.load(Ordering::SeqCst).as_ref() } {
-        record.record(interrupted_at(context));
+        // SAFETY: this is a handler with SA_SIGINFO, and the context is its own.
+        record.record(unsafe { platform::interrupted_at(context) }.unwrap_or(0));
     }
     WRITING.fetch_sub(1, Ordering::SeqCst);
     Errno::set_raw(errno);
 }
 
-/// The instruction at which a thread was interrupted.
-fn interrupted_at(context: *mut c_void) -> usize {
-    // SAFETY: the system gives a handler with SA_SIGINFO a context, which lives as long as it runs.
-    let Some(context) = (unsafe { context.cast::<libc::ucontext_t>().as_ref() }) else { return 0 };
-    #[cfg(target_arch = "x86_64")]
-    let at = context.uc_mcontext.gregs.get(libc::REG_RIP as usize).map_or(0, |at| *at as usize);
-    #[cfg(target_arch = "aarch64")]
-    let at = context.uc_mcontext.pc as usize;
-    at
-}
-
 impl Record {
     fn record(&self, at: usize) {
-        // SAFETY: `gettid` has no preconditions and is async-signal-safe.
-        let thread = unsafe { libc::gettid() };
+        let Some(thread) = platform::thread_id() else { return };
         if thread == self.own_thread || self.left_out.iter().any(|code| code.contains(&at)) {
             return;
         }
@@ -229,8 +217,7 @@ mod tests {
         static DONE: AtomicBool = AtomicBool::new(false);
         let (tell, told) = std::sync::mpsc::channel();
         let busy = std::thread::spawn(move || {
-            // SAFETY: it only tells.
-            tell.send(unsafe { libc::gettid() }).expect("somebody asks");
+            tell.send(platform::thread_id().expect("an id")).expect("somebody asks");
             let mut sum = 0_u64;
             while !DONE.load(Ordering::Relaxed) {
                 sum = std::hint::black_box(sum.wrapping_add(1));

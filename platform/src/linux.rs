@@ -1,0 +1,94 @@
+//! Linux.
+
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
+use nix::sys::sysinfo::sysinfo;
+use std::ffi::c_void;
+use std::fs::{self, File};
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+/// Allocates `len` bytes from `offset` on, without changing the file's length. Does nothing on a file system that
+/// cannot.
+///
+/// # Errors
+/// The disk is full.
+pub fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    let (Ok(offset), Ok(len)) = (i64::try_from(offset), i64::try_from(len)) else {
+        return Ok(());
+    };
+    match fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, offset, len) {
+        Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::EINVAL) => Ok(()),
+        reserved => reserved.map_err(io::Error::from),
+    }
+}
+
+/// Advises the kernel that all of the file will be read soon.
+pub fn read_ahead(file: &File) {
+    // Refused advice costs only time.
+    let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
+}
+
+/// Makes everything below `dir` durable, by syncing its file system.
+///
+/// # Errors
+/// The directory cannot be opened, or the disk reports an error.
+pub fn sync_tree(dir: &Path) -> io::Result<()> {
+    Ok(nix::unistd::syncfs(File::open(dir)?)?)
+}
+
+/// The machine's memory in bytes. Does not need `/proc/meminfo`, which hardened services cannot see.
+pub fn memory_bytes() -> Option<u64> {
+    Some(sysinfo().ok()?.ram_total())
+}
+
+/// The time since the machine booted.
+pub fn uptime() -> Option<Duration> {
+    Some(sysinfo().ok()?.uptime())
+}
+
+/// How many descriptors the process holds; `None` where `/proc` is not mounted.
+pub fn open_descriptors() -> Option<u64> {
+    const DESCRIPTORS: &str = "/proc/self/fd";
+    match fs::metadata(DESCRIPTORS).ok()?.len() {
+        // Before Linux 6.2 they have to be counted. Reading the directory takes one itself.
+        0 => Some(fs::read_dir(DESCRIPTORS).ok()?.count().saturating_sub(1) as u64),
+        open => Some(open),
+    }
+}
+
+/// The address of a Unix socket: a path, or `@` and an abstract name.
+///
+/// # Errors
+/// The name is too long.
+pub fn socket_address(name: &str) -> io::Result<SocketAddr> {
+    match name.strip_prefix('@') {
+        Some(name) => SocketAddr::from_abstract_name(name),
+        None => SocketAddr::from_pathname(name),
+    }
+}
+
+/// The kernel's id of the calling thread. A signal handler may call this.
+pub fn thread_id() -> Option<i32> {
+    Some(nix::unistd::gettid().as_raw())
+}
+
+/// The instruction at which a signal has interrupted its thread; `None` on other processors than x86-64 and Arm.
+///
+/// # Safety
+/// `context` is null, or the third argument of a running handler that was installed with `SA_SIGINFO`.
+#[expect(unsafe_code, reason = "a signal's context has no safe interface")]
+pub unsafe fn interrupted_at(context: *mut c_void) -> Option<usize> {
+    // SAFETY: such a context lives as long as the handler runs.
+    let registers = &unsafe { context.cast::<libc::ucontext_t>().as_ref() }?.uc_mcontext;
+    #[cfg(target_arch = "x86_64")]
+    let at = registers.gregs.get(libc::REG_RIP as usize).map(|at| *at as usize);
+    #[cfg(target_arch = "aarch64")]
+    let at = Some(registers.pc as usize);
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    let at = None;
+    at
+}

@@ -1,0 +1,100 @@
+use crate::{DiskSpace, portable};
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::net::UnixDatagram;
+
+/// What callers rely on, whichever set of functions they get.
+macro_rules! contract {
+    ($name:ident, $set:path) => {
+        mod $name {
+            use super::*;
+            use $set as set;
+
+            #[test]
+            fn reserving_and_reading_ahead_leave_the_file_as_it_is() {
+                let mut file = tempfile::NamedTempFile::new().unwrap();
+                file.write_all(b"abc").unwrap();
+                set::reserve(file.as_file(), 3, 1 << 16).unwrap();
+                let (mut reader, mut content) = (file.reopen().unwrap(), Vec::new());
+                set::read_ahead(&reader);
+                reader.read_to_end(&mut content).unwrap();
+                assert_eq!(content, b"abc");
+            }
+
+            #[test]
+            fn a_missing_directory_cannot_be_synced() {
+                let dir = tempfile::tempdir().unwrap();
+                let error = set::sync_tree(&dir.path().join("missing")).unwrap_err();
+                assert_eq!(error.kind(), ErrorKind::NotFound);
+            }
+
+            #[test]
+            fn the_machine_has_memory_and_its_time_does_not_go_back() {
+                assert!(set::memory_bytes().unwrap() > 1 << 20);
+                let before = set::uptime().unwrap();
+                assert!(!before.is_zero() && before <= set::uptime().unwrap());
+            }
+
+            #[test]
+            fn descriptors_are_counted() {
+                let files: Vec<File> = (0..40).map(|_| tempfile::tempfile().unwrap()).collect();
+                assert!(set::open_descriptors().unwrap() >= files.len() as u64);
+            }
+
+            #[test]
+            fn a_path_is_the_address_of_its_socket() {
+                let dir = tempfile::tempdir().unwrap();
+                let path = dir.path().join("socket");
+                let address = set::socket_address(path.to_str().unwrap()).unwrap();
+                let _socket = UnixDatagram::bind_addr(&address).unwrap();
+                assert!(path.exists());
+            }
+        }
+    };
+}
+
+contract!(exported, crate);
+contract!(fallbacks, crate::portable);
+
+#[test]
+fn the_fallback_refuses_to_reserve_more_than_is_free() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let space = DiskSpace::of(file.path()).unwrap();
+    assert!(0 < space.free_bytes && space.free_bytes <= space.total_bytes);
+    let error = portable::reserve(file.as_file(), 0, space.total_bytes + 1).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::StorageFull);
+}
+
+#[test]
+fn the_fallback_syncs_every_file_and_directory_and_follows_no_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    fs::create_dir_all(at("a/b")).unwrap();
+    fs::write(at("a/b/1.blk"), "x").unwrap();
+    fs::write(at("meta.inf"), "x").unwrap();
+    std::os::unix::fs::symlink(dir.path(), at("a/loop")).unwrap();
+    let mut visited = Vec::new();
+    portable::walk(dir.path(), |path| {
+        visited.push(path.to_owned());
+        Ok(())
+    })
+    .unwrap();
+    visited.sort();
+    assert_eq!(visited, ["", "a", "a/b", "a/b/1.blk", "meta.inf"].map(at));
+    portable::sync_tree(dir.path()).unwrap();
+}
+
+#[test]
+#[expect(unsafe_code, reason = "the function has the signature of Linux")]
+fn the_fallbacks_say_what_they_lack() {
+    assert_eq!(portable::socket_address("@name").unwrap_err().kind(), ErrorKind::Unsupported);
+    assert_eq!(portable::thread_id(), None);
+    // SAFETY: a null pointer is allowed.
+    assert_eq!(unsafe { portable::interrupted_at(std::ptr::null_mut()) }, None);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_fallback_finds_the_memory_that_linux_reports() {
+    assert_eq!(portable::memory_bytes(), crate::memory_bytes());
+}
