@@ -17,6 +17,7 @@ pub mod quote;
 pub mod rate_limit;
 pub mod schedules;
 pub mod shard;
+pub mod spelling;
 pub mod store;
 pub mod stream;
 pub mod text;

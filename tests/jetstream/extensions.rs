@@ -130,3 +130,14 @@ fn invalid_settings_are_refused_by_name() {
         assert!(error.starts_with(&format!("metadata {key} {problem}")), "{value}: {response}");
     }
 }
+
+#[test]
+fn a_misspelt_extension_is_accepted_with_a_warning() {
+    let store = tempfile::tempdir().expect("a directory");
+    let server = start(store.path(), "", "");
+    let mut wire = client(&server, "");
+    create(&mut wire, "S", r#","metadata":{"rate_limit_msg":"5"}"#);
+    server.wait_for_log(r#"S': metadata "rate_limit_msg" has no effect: did you mean"#);
+    consumer(&mut wire, "S", "c", r#","metadata":{"dead_leter_subject":"dead"}"#);
+    server.wait_for_log(r#"did you mean "dead_letter_subject"?"#);
+}

@@ -19,6 +19,7 @@ use super::{level, shapes};
 use crate::config::StreamConfig;
 use crate::consumer::config::request;
 use crate::consumer::config::validate::is_valid_group;
+use crate::spelling::{CONSUMER_KEYS, RATE_LIMIT_KEYS, mistaken_extension};
 use crate::stream::GetRequest;
 use crate::util::time::DateTime;
 use serde::Serialize;
@@ -101,13 +102,16 @@ impl Admission {
 pub struct Body<'a> {
     bytes: &'a [u8],
     is_strict: bool,
+    /// Why only a strict server would have refused it.
     ignored: Option<String>,
+    /// A key of its metadata that was probably meant to switch an extension on.
+    mistaken: Option<String>,
 }
 
 impl<'a> Body<'a> {
     /// With `is_strict`, unknown fields are errors.
     pub fn new(bytes: &'a [u8], is_strict: bool) -> Body<'a> {
-        Body { bytes, is_strict, ignored: None }
+        Body { bytes, is_strict, ignored: None, mistaken: None }
     }
 
     /// Decodes it.
@@ -126,9 +130,14 @@ impl<'a> Body<'a> {
         value.map_err(|text| ErrorKind::InvalidJson.with(text))
     }
 
-    /// The warning for the log, if only a strict server would have refused the body.
+    /// The warning for the log, if a part of the body has no effect.
     pub fn warning(self, account: &str, subject: &str) -> Option<String> {
-        Some(format!("Invalid JetStream request '{account} > {subject}': {}", self.ignored?))
+        let request = || format!("JetStream request '{account} > {subject}'");
+        match (self.ignored, self.mistaken) {
+            (Some(error), _) => Some(format!("Invalid {}: {error}", request())),
+            (None, Some(key)) => Some(format!("{}: metadata {key}", request())),
+            (None, None) => None,
+        }
     }
 
     /// Anything but an object or array counts as no body.
@@ -153,6 +162,25 @@ impl<'a> Body<'a> {
 /// # Errors
 /// The first rule that the request breaks.
 pub fn parse(
+    call: &Call<'_>,
+    subject: &str,
+    header: &[u8],
+    body: &mut Body<'_>,
+    admission: Admission,
+) -> Result<Command, ApiError> {
+    let command = parse_call(call, subject, header, body, admission)?;
+    let (metadata, effective) = match &command {
+        Command::CreateStream(request) | Command::UpdateStream(request) => {
+            (&request.config.metadata, RATE_LIMIT_KEYS)
+        }
+        Command::CreateConsumer(request) => (&request.config.metadata, CONSUMER_KEYS),
+        _ => return Ok(command),
+    };
+    body.mistaken = mistaken_extension(metadata.iter().map(|(key, _)| key), effective);
+    Ok(command)
+}
+
+fn parse_call(
     call: &Call<'_>,
     subject: &str,
     header: &[u8],

@@ -3,6 +3,7 @@
 
 use super::lang::{Kind, Value};
 use super::text::quote;
+pub(super) use jetstream::spelling::nearest;
 
 /// The keys of the top level.
 const TOP_LEVEL: &str = "\
@@ -103,42 +104,6 @@ pub(super) fn syntax(reason: &str, line: usize, began: usize) -> Option<String> 
     }
     let after_value = reason.starts_with("Expected a") && reason.ends_with("instead.");
     after_value.then(|| "Text with spaces or punctuation needs quotes: \"like this\"".to_owned())
-}
-
-/// The word that is most like another one, if any is.
-pub(super) fn nearest<'w>(word: &str, known: impl Iterator<Item = &'w str>) -> Option<&'w str> {
-    // Nobody writes longer ones, and comparing takes the product of the lengths.
-    const LONGEST: usize = 40;
-    if word.len() > LONGEST {
-        return None;
-    }
-    let lower = word.to_lowercase().replace('-', "_");
-    let allowed = (lower.chars().count() / 4).max(1);
-    let all = known.map(|other| (distance(&lower, other), other));
-    all.filter(|(distance, _)| *distance <= allowed)
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, other)| other)
-}
-
-/// How many letters were changed, left out, added or swapped with the next one.
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    // Of the last two letters of `a` that were looked at, for each beginning of `b`.
-    let mut before: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.iter().enumerate() {
-        let mut now = vec![i + 1];
-        for (j, y) in b.iter().enumerate() {
-            let changed = last[j] + usize::from(x != y);
-            let mut least = changed.min(last[j + 1] + 1).min(now[j] + 1);
-            if i > 0 && j > 0 && *x == b[j - 1] && a[i - 1] == *y {
-                least = least.min(before[j - 1] + 1);
-            }
-            now.push(least);
-        }
-        before = std::mem::replace(&mut last, now);
-    }
-    last[b.len()]
 }
 
 #[cfg(test)]

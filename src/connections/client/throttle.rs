@@ -10,6 +10,7 @@ use crate::core::account::rate_limits::{Limiter, RateLimitInfo};
 use crate::core::auth::User;
 use eventloop::Io;
 use jetstream::rate_limit::{MIN_CREDITED_BYTES, RateLimit};
+use jetstream::spelling::{RATE_LIMIT_KEYS, mistaken_extension};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -48,6 +49,10 @@ impl Client {
             let (tagged, invalid) = RateLimit::of_tags(tags);
             if let Some(key) = invalid {
                 self.shared.warn(format_args!("Ignoring tag {key}: not a positive number"));
+            }
+            let keys = tags.iter().filter_map(|tag| Some(tag.split_once(':')?.0));
+            if let Some(mistake) = mistaken_extension(keys, RATE_LIMIT_KEYS) {
+                self.shared.warn(format_args!("Tag {mistake}"));
             }
             let limit = if tagged.is_unlimited() { user.rate_limit } else { tagged };
             // An auth callout generates a new key for each connection, so identify the user by name.

@@ -65,7 +65,7 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
     let refuse = |key: &str, problem: &str| {
         Err(ErrorKind::ConsumerCreate.with(format!("metadata {key} {problem}")))
     };
-    for key in [DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES] {
+    for &key in crate::spelling::CONSUMER_KEYS {
         let Some(value) = config.metadata.get(key) else { continue };
         if config.ack_policy != AckPolicy::Explicit {
             return refuse(key, "requires ack policy explicit");

@@ -1,0 +1,94 @@
+//! Finds the key that somebody meant: in a configuration, and in the metadata and tags that switch extensions on.
+
+use crate::consumer::config::extensions::{
+    DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES,
+};
+use crate::rate_limit::{BYTES_KEY, MESSAGES_KEY};
+
+/// The extensions in a consumer's metadata.
+pub const CONSUMER_KEYS: &[&str] =
+    &[DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES];
+/// The extensions in a stream's metadata and in the tags of a JWT.
+pub const RATE_LIMIT_KEYS: &[&str] = &[MESSAGES_KEY, BYTES_KEY];
+
+/// Describes the first of `keys` that resembles an extension but is none of `effective`. Metadata and tags may
+/// hold anything, so this is a reason for a warning and not for a refusal.
+pub fn mistaken_extension<'k>(
+    keys: impl Iterator<Item = &'k str>,
+    effective: &[&str],
+) -> Option<String> {
+    /// A request can have tens of thousands.
+    const MAX_KEYS: usize = 64;
+    keys.take(MAX_KEYS).filter(|key| !effective.contains(key)).find_map(|key| {
+        let meant = nearest(key, CONSUMER_KEYS.iter().chain(RATE_LIMIT_KEYS).copied())?;
+        let advice = if effective.contains(&meant) {
+            format!("did you mean {meant:?}?")
+        } else if CONSUMER_KEYS.contains(&meant) {
+            format!("{meant:?} is for consumers")
+        } else {
+            format!("{meant:?} is for streams, users and accounts")
+        };
+        Some(format!("{key:?} has no effect: {advice}"))
+    })
+}
+
+/// The known word that is most like `word`, if no more than a quarter of its letters differ.
+pub fn nearest<'w>(word: &str, known: impl Iterator<Item = &'w str>) -> Option<&'w str> {
+    // Nobody writes longer ones, and comparing takes the product of the lengths.
+    const LONGEST: usize = 40;
+    if word.len() > LONGEST {
+        return None;
+    }
+    let lower = word.to_lowercase().replace('-', "_");
+    let letters = lower.chars().count();
+    let allowed = (letters / 4).max(1);
+    known
+        .filter(|other| other.len().abs_diff(letters) <= allowed)
+        .map(|other| (distance(&lower, other), other))
+        .filter(|(distance, _)| *distance <= allowed)
+        .min_by_key(|(distance, _)| *distance)
+        .map(|(_, other)| other)
+}
+
+/// How many letters were changed, left out, added or swapped with the next one.
+fn distance(a: &str, b: &str) -> usize {
+    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
+    // Of the last two letters of `a` that were looked at, for each beginning of `b`.
+    let mut before: Vec<usize> = Vec::new();
+    let mut last: Vec<usize> = (0..=b.len()).collect();
+    for (i, x) in a.iter().enumerate() {
+        let mut now = vec![i + 1];
+        for (j, y) in b.iter().enumerate() {
+            let changed = last[j] + usize::from(x != y);
+            let mut least = changed.min(last[j + 1] + 1).min(now[j] + 1);
+            if i > 0 && j > 0 && *x == b[j - 1] && a[i - 1] == *y {
+                least = least.min(before[j - 1] + 1);
+            }
+            now.push(least);
+        }
+        before = std::mem::replace(&mut last, now);
+    }
+    last[b.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_resemble_an_extension_are_described_and_others_are_not() {
+        let (consumer, stream) = (CONSUMER_KEYS, RATE_LIMIT_KEYS);
+        for (key, effective, advice) in [
+            ("dead_leter_subject", consumer, Some(r#"did you mean "dead_letter_subject"?"#)),
+            ("Dead-Letter-Subject", consumer, Some(r#"did you mean "dead_letter_subject"?"#)),
+            ("rate_limit_msg", stream, Some(r#"did you mean "rate_limit_msgs"?"#)),
+            ("max_held_messages", stream, Some(r#""max_held_messages" is for consumers"#)),
+            ("dead_letter_subject", consumer, None),
+            ("_nats.req.level", consumer, None),
+            ("owner", stream, None),
+        ] {
+            let expected = advice.map(|advice| format!("{key:?} has no effect: {advice}"));
+            assert_eq!(mistaken_extension([key].into_iter(), effective), expected);
+        }
+    }
+}
