@@ -85,6 +85,16 @@ fn a_server_that_is_its_own_route_notices() {
 }
 
 #[test]
+fn a_route_that_names_the_server_itself_is_no_error() {
+    let port = reserved_address().port();
+    let server = support::Server::start(&format!(
+        "debug: true, cluster {{ name: C, port: {port}, routes: [\"nats://localhost:{port}\"] }}"
+    ));
+    let line = server.wait_for_log("Error trying to connect to route (attempt 1)");
+    assert!(line.contains("[DBG]"), "{line}");
+}
+
+#[test]
 fn a_cluster_without_a_name_takes_that_of_others() {
     let nameless =
         |routes: &[SocketAddr]| Member::start(&config(routes, "", "").replace("name: C, ", ""));

@@ -10,11 +10,14 @@ use std::time::Duration;
 /// The default connect timeout.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The error of [`dial`] for a name that resolves only to this server.
+pub const ONLY_ITSELF: &str = "no other server has that name";
+
 /// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to try; resolved
 /// addresses for which `is_own` holds are skipped.
 ///
 /// # Errors
-/// Returns the text of the last failure, or reports that the name resolves only to this server.
+/// Returns the text of the last failure, or [`ONLY_ITSELF`].
 pub fn dial(
     address: &str,
     random: u64,
@@ -28,7 +31,7 @@ pub fn dial(
     if host.parse::<IpAddr>().is_err() {
         found.retain(|address| !is_own(address));
         if found.is_empty() {
-            return Err("no other server has that name".to_owned());
+            return Err(ONLY_ITSELF.to_owned());
         }
         let start = (random % found.len() as u64) as usize;
         found.rotate_left(start);

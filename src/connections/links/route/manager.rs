@@ -11,7 +11,7 @@ use crate::base::config::url::Url;
 use crate::base::info::{RUNTIME, VERSION};
 use crate::base::process::host::interface_addresses;
 use crate::connections::links::dial::is_reported;
-use crate::connections::links::dial::{DIAL_TIMEOUT, dial};
+use crate::connections::links::dial::{DIAL_TIMEOUT, ONLY_ITSELF, dial};
 use crate::connections::links::gateway::manager::Gateways;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::ServerConnections;
@@ -468,7 +468,8 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
             let attempt = wanted.attempt;
             let text =
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
-            if is_reported(&server.options(), attempt, wanted.again) {
+            // Every server is meant to be among its own routes. The name may get more addresses later.
+            if error != ONLY_ITSELF && is_reported(&server.options(), attempt, wanted.again) {
                 server.log.errorf(text);
             } else {
                 server.log.debugf(text);
