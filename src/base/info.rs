@@ -4,7 +4,7 @@ use parser::compat::json_read::JsonError;
 use serde::Serialize;
 
 /// The version announced to clients, peers and monitoring: client libraries compare it.
-pub const VERSION: &str = "2.15.0";
+pub const VERSION: &str = jetstream::api::level::SERVER_VERSION;
 /// The version of this server itself.
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The commit it was built from; empty where that is not known.

@@ -7,6 +7,8 @@ pub use check::{check, check_reload};
 pub use migration::{check_migration, recover};
 
 use crate::base::config::cli::Exit;
+use crate::base::config::environment::ProcessEnvironment;
+use crate::base::config::no_effect::NoEffect;
 use crate::base::config::options::auth::ConnectionType;
 use crate::base::config::options::{LogFormat, Options};
 use crate::base::config::secret::Secret;
@@ -130,6 +132,9 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
         return Err(fatal(&log, &format!("error starting profiler: {e}")));
     }
     announce(&server, &options, &log);
+    for variable in NoEffect::in_environment(&ProcessEnvironment) {
+        log.warnf(format_args!("{variable}"));
+    }
     if let Err(e) = limit {
         log.debugf(format_args!("The limit of open files could not be raised: {e}"));
     }
@@ -231,7 +236,7 @@ pub(super) fn announce(server: &Server, options: &Options, log: &Logger) {
     let lines = banner::configuration(&banner::ConfigurationFacts {
         plaintext_passwords: has_plaintext_password(options),
         profile_port: server.profiling_address().map(|address| address.port()),
-        block_profile_rate: options.prof_block_rate,
+        without_effect: &options.without_effect,
         configuration_file: file,
         operators: &operators,
         has_system_account: server.system_account().is_some(),

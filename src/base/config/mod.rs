@@ -13,6 +13,7 @@ pub mod environment;
 mod hints;
 pub mod lang;
 mod load;
+pub mod no_effect;
 pub mod options;
 pub mod permissions;
 pub mod report;

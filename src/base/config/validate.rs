@@ -14,12 +14,10 @@ use super::permissions;
 use super::secret::Secret;
 use super::text::{SignedDuration, duration, quote, quote_list};
 use super::url::Url;
+use crate::base::info::VERSION;
 use crate::base::nkey::{self, KeyType};
 use ::sublist::subject::is_valid_subject;
 use std::collections::HashSet;
-
-/// The version of the reference this server stands in for; operator JWTs may ask for one.
-const SERVER_VERSION: [i64; 3] = [2, 15, 0];
 
 /// Round-trip times up to which compression by round-trip time compresses a level less.
 const DEFAULT_RTT_THRESHOLDS: [SignedDuration; 3] = [
@@ -205,7 +203,7 @@ fn operator_version(operator: &str, asserted: &str) -> Result<(), String> {
         format!("operator {operator} expects version {asserted} got error instead: {error}")
     })?;
     for ((name, wanted), own) in
-        ["major", "minor", "update"].into_iter().zip(numbers).zip(SERVER_VERSION)
+        ["major", "minor", "update"].into_iter().zip(numbers).zip(asserted_version(VERSION)?)
     {
         if wanted > own {
             return Err(format!(

@@ -6,8 +6,8 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::version::VERSION;
-use crate::base::info::own_version;
+use crate::base::config::no_effect::NoEffect;
+use crate::base::info::{VERSION, own_version};
 use crate::base::logging::Level;
 use jetstream::text::friendly_bytes;
 use parser::compat::quote::quoted;
@@ -106,13 +106,6 @@ fn feature_flags(flags: &[(String, bool)]) -> Vec<Line> {
     lines
 }
 
-/// What to warn of when block profiling has this rate, if it is on.
-pub fn block_profile_warning(rate: i64) -> Option<String> {
-    (rate > 0).then(|| {
-        format!("Block profiling is enabled (rate {rate}), this may have a performance impact")
-    })
-}
-
 /// A trusted operator as the banner shows it.
 #[derive(Clone, Debug)]
 pub struct Operator<'a> {
@@ -133,8 +126,8 @@ pub struct ConfigurationFacts<'a> {
     pub plaintext_passwords: bool,
     /// Port of the profiling endpoint, where one listens.
     pub profile_port: Option<u16>,
-    /// Rate of block profiling; not positive means off.
-    pub block_profile_rate: i64,
+    /// Settings that this server does not act on.
+    pub without_effect: &'a [NoEffect],
     /// Path and digest of the configuration file; the digest may be empty.
     pub configuration_file: Option<(&'a str, &'a str)>,
     /// Trusted operators in configured order.
@@ -160,7 +153,7 @@ fn configuration_in_zone(facts: &ConfigurationFacts<'_>, zone: &TimeZone) -> Vec
     if let Some(port) = facts.profile_port {
         lines.push(notice(format!("profiling port: {port}")));
     }
-    lines.extend(block_profile_warning(facts.block_profile_rate).map(warn));
+    lines.extend(facts.without_effect.iter().map(|setting| warn(setting.to_string())));
     if let Some((path, digest)) = facts.configuration_file {
         let digest = if digest.is_empty() { String::new() } else { format!("({digest})") };
         lines.push(notice(format!("Using configuration file: {path} {digest}")));
@@ -387,7 +380,7 @@ mod tests {
         let lines = head(&facts);
         let expected = [
             &format!("Starting nats-server in Rust, {}", own_version()),
-            "  Version:  2.15.0",
+            "  Version:  2.15.3",
             "  Git:      [not set]",
             "  Go build: rust",
             "  Name:     N1",
@@ -449,7 +442,7 @@ mod tests {
         let facts = ConfigurationFacts {
             plaintext_passwords: true,
             profile_port: Some(6060),
-            block_profile_rate: 5,
+            without_effect: &crate::base::config::no_effect::KEYS[..1],
             configuration_file: Some(("/etc/nats.conf", "sha256:ab")),
             operators: &operators,
             has_system_account: false,
@@ -462,7 +455,7 @@ mod tests {
             [
                 "Plaintext passwords detected, use nkeys or bcrypt",
                 "profiling port: 6060",
-                "Block profiling is enabled (rate 5), this may have a performance impact",
+                "`prof_block_rate` has no effect: waits for locks are not recorded",
                 "Using configuration file: /etc/nats.conf (sha256:ab)",
                 "Trusted Operators",
                 "  System  : \"\"",

@@ -1,7 +1,4 @@
-//! The version this server is compatible with, and comparison of versions.
-
-/// What clients, peers and tools are told; they gate features on it ("ecosystem, version gates").
-pub const VERSION: &str = "2.15.0";
+//! Comparison of versions.
 
 /// Whether `version`, a strict semantic version, is at least the given one. A pre-release counts
 /// as its release; what cannot be parsed is never at least anything.

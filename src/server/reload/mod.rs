@@ -25,7 +25,7 @@ use crate::base::config::options::ocsp::OcspMode;
 use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::validate::validate;
 use crate::base::jwt::VerifiedClaims;
-use crate::base::process::{banner, pid_file};
+use crate::base::process::pid_file;
 use crate::base::tls::ServerTls;
 use crate::connections::links::gateway::manager::GatewayTls;
 use crate::connections::links::leafnode::manager::LeafTls;
@@ -110,6 +110,9 @@ pub(super) fn reload_from(
     });
     for change in &changes {
         apply(server, change, &old, &new);
+    }
+    for setting in new.without_effect.iter().filter(|new| !old.without_effect.contains(new)) {
+        server.log.warnf(format_args!("{setting}"));
     }
     links_tls.apply(server, &new);
     if server.leafnodes().is_none()
@@ -361,11 +364,6 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
         Change::PortsFileDir if old.ports_file_dir != new.ports_file_dir => {
             server.remove_ports_file();
             server.write_ports_file();
-        }
-        Change::ProfBlockRate => {
-            if let Some(warning) = banner::block_profile_warning(new.prof_block_rate) {
-                server.log.warnf(format_args!("{warning}"));
-            }
         }
         Change::Accounts => crate::services::jetstream::follow_accounts(server),
         Change::JetStreamMetaCompaction => {

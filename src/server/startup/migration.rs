@@ -35,7 +35,9 @@ const GO_MAX_CONSUMERS: usize = 1000;
 /// Directories that the operating system may clear.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
 /// Keys that a Go server refuses as unknown fields, as [`Places::find`] takes them.
-const OWN_KEYS: [&str; 6] = [
+const OWN_KEYS: [&str; 8] = [
+    "unix_socket",
+    "*.authorization_header",
     "jetstream.shards",
     "log_format",
     "read_permissions",
@@ -147,6 +149,9 @@ fn configuration(options: &Options, notes: &mut Notes) {
             );
             notes.add(Kind::Unwise, "max_connections|max_conn", &text);
         }
+    }
+    for setting in &options.without_effect {
+        notes.add(Kind::Differs, setting.key, &setting.to_string());
     }
     for key in OWN_KEYS {
         if notes.places.find(key).is_some() {

@@ -118,7 +118,7 @@ func numbers(from, to int) []string {
 func serverInfo(c *check) {
 	nc := c.connect()
 	defer nc.Close()
-	c.that(nc.ConnectedServerVersion() == "2.15.0", "version %s", nc.ConnectedServerVersion())
+	c.that(nc.ConnectedServerVersion() == "2.15.3", "version %s", nc.ConnectedServerVersion())
 	c.that(nc.ConnectedServerId() != "" && nc.ConnectedServerName() == nc.ConnectedServerId(), "name and id")
 	c.that(nc.HeadersSupported(), "no headers")
 	c.that(nc.MaxPayload() == 1<<20, "max payload %d", nc.MaxPayload())

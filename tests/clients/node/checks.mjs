@@ -59,7 +59,7 @@ function status(nc, type) {
 
 async function server_info(server) {
   const nc = await connect(server);
-  assert.equal(nc.info.version, "2.15.0");
+  assert.equal(nc.info.version, "2.15.3");
   assert.equal(nc.info.proto, 1);
   assert.equal(nc.info.headers, true);
   assert.equal(nc.info.max_payload, 1_048_576);

@@ -66,7 +66,7 @@ async def server_info(server):
     nc = await connect(server, name="info")
     await nc.flush()
     version = nc.connected_server_version
-    assert (version.major, version.minor, version.patch) == (2, 15, 0), version
+    assert (version.major, version.minor, version.patch) == (2, 15, 3), version
     assert nc.max_payload == 1_048_576, nc.max_payload
     assert nc.client_id > 0
     assert nc.client_ip == "127.0.0.1", nc.client_ip

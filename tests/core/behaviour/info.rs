@@ -7,7 +7,7 @@ fn info_names_the_server_and_its_limits() {
     let server = Server::start("");
     let client = server.connect();
     let info = &client.info;
-    assert_eq!(info["version"], "2.15.0");
+    assert_eq!(info["version"], "2.15.3");
     assert_eq!(info["proto"], 1);
     assert_eq!(info["api_lvl"], 5);
     assert_eq!(info["headers"], true);

@@ -84,7 +84,7 @@ fn the_log_says_what_is_started() {
     let config = server.path("server.conf");
     let order = [
         at("Starting nats-server"),
-        at("  Version:  2.15.0"),
+        at("  Version:  2.15.3"),
         at("  Name:     named"),
         at(&format!("  ID:       {id}")),
         at(&format!("Using configuration file: {} (sha256:", config.display())),

@@ -294,7 +294,7 @@ fn the_root_is_a_page_in_ascii() {
         (200, Some("text/html; charset=utf-8"))
     );
     assert!(response.body.is_ascii());
-    assert!(response.body.contains("v2.15.0"));
+    assert!(response.body.contains("v2.15.3"));
     assert!(response.body.contains("href=\"./connz\""));
 }
 

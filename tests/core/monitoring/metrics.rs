@@ -91,7 +91,7 @@ fn figures_have_the_names_of_the_exporter() {
         let key = format!("gnatsd_{figure}{{{server},value=\"{value}\"}}");
         assert_eq!(figures.get(&key), Some(&1.0), "{key}");
     };
-    text("varz_version", "2.15.0");
+    text("varz_version", "2.15.3");
     text("routez_server_name", &name(&m));
     text("subsz_server_id", m.json("/varz")["server_id"].as_str().unwrap());
     text("healthz_status_value", "ok");

@@ -103,7 +103,7 @@ fn defaults_are_those_of_the_reference() {
     let info = m.server.info();
     assert_eq!(v["server_id"], info.server_id);
     assert_eq!(v["server_name"], info.server_id, "a server without a name has its id as name");
-    assert_eq!(v["version"], "2.15.0");
+    assert_eq!(v["version"], "2.15.3");
     assert_eq!(v["port"], m.server.address().expect("it listens").port());
     let table = [
         ("proto", json!(1)),

@@ -70,7 +70,7 @@ fn every_change_is_told_in_order() {
         "Reloaded: metadata",
     ];
     assert_eq!(told(&server), expected);
-    server.wait_for_log("Block profiling is enabled (rate 9), this may have a performance impact");
+    server.wait_for_log("`prof_block_rate` has no effect: waits for locks are not recorded");
     assert_eq!(server.reload(""), Ok(()));
     let back = told(&server);
     assert_eq!(back.len(), expected.len());

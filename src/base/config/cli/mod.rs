@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn version_help_and_errors_exit_with_success_or_usage() {
         let version = Action::Exit(Exit::printing(version()));
-        assert!(self::version().starts_with("nats-server: v2.15.0 (in Rust, 0."));
+        assert!(self::version().starts_with("nats-server: v2.15.3 (in Rust, 0."));
         for line in [["-v"], ["--version"], ["version"], ["VERSION"]] {
             assert_eq!(run(&line), version);
         }

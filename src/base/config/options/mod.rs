@@ -28,6 +28,7 @@ pub mod defaults;
 mod rate_limit;
 mod top;
 
+use super::no_effect::NoEffect;
 use super::secret::Secret;
 use super::url::Url;
 use ::jetstream::rate_limit::RateLimit;
@@ -249,6 +250,8 @@ pub struct Options {
     /// `ocsp_cache`.
     pub ocsp_cache: Option<OcspCacheOptions>,
 
+    /// The keys of the file that this server does not act on.
+    pub without_effect: Vec<NoEffect>,
     /// Switches the file sets explicitly; they win over the snapshot of the command line when
     /// the file is reloaded.
     pub explicit_in_file: BTreeMap<Switch, bool>,

@@ -13,6 +13,7 @@ use crate::base::config::lang::{self, Kind, Table, Value};
 use crate::base::config::load::{
     Loader, boolean, duration_text, free_text, integer, integer32, port, string,
 };
+use crate::base::config::no_effect::NoEffect;
 use crate::base::config::report::{ConfigError, Diagnostic, Places, Report};
 use crate::base::config::text::{SignedDuration, quote};
 
@@ -69,6 +70,7 @@ impl Options {
         table: &Table,
     ) -> Result<Report, ConfigError> {
         let report = Report { places: Places::of(table), ..Report::default() };
+        self.without_effect = NoEffect::in_configuration(&report.places);
         let mut loader = Loader { environment, claims, report };
         if table.is_empty() {
             let text = format!("{path}: config has no values or is empty");

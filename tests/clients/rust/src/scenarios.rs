@@ -161,7 +161,7 @@ async fn wait_for(events: &mut UnboundedReceiver<Event>, wanted: &Event) -> Outc
 async fn server_info(server: &Server) -> Outcome {
     let client = connect(server).await?;
     let info = client.server_info();
-    check!(info.version == "2.15.0", "version {}", info.version);
+    check!(info.version == "2.15.3", "version {}", info.version);
     check!(client.is_server_compatible(2, 15, 0));
     check!(!client.is_server_compatible(2, 16, 0));
     check!(info.proto == 1 && info.headers && info.client_id > 0);

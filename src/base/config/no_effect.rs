@@ -1,0 +1,75 @@
+//! Settings of the Go server that this one accepts and does not act on (docs/compatibility.md).
+//!
+//! They are warnings in the log and not in the [`Report`](super::report::Report), because `-t` fails on those: a file
+//! that passes the Go server's check must pass ours.
+
+use super::environment::Environment;
+use super::report::Places;
+use std::fmt;
+
+/// A setting without effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NoEffect {
+    /// The key as [`Places::find`] takes it, or the variable.
+    pub key: &'static str,
+    reason: &'static str,
+}
+
+const CERTIFICATE_STORE: &str = "it is for the certificate store of Windows";
+
+/// Keys of the configuration.
+pub const KEYS: [NoEffect; 9] = [
+    NoEffect { key: "prof_block_rate", reason: "waits for locks are not recorded" },
+    NoEffect {
+        key: "jetstream.max_concurrent_io",
+        reason: "the threads of each shard bound its disk operations",
+    },
+    NoEffect {
+        key: "jetstream.meta_compact_sync",
+        reason: "snapshots are always written in the background",
+    },
+    NoEffect { key: "jetstream.tpm", reason: "a TPM is not supported" },
+    NoEffect {
+        key: "feature_flags.js_raft_delete_range",
+        reason: "gaps in a mirror are always replicated as ranges, which Go servers read from 2.14 on",
+    },
+    NoEffect { key: "*.cert_match", reason: CERTIFICATE_STORE },
+    NoEffect { key: "*.cert_match_by", reason: CERTIFICATE_STORE },
+    NoEffect { key: "*.cert_match_skip_invalid", reason: CERTIFICATE_STORE },
+    NoEffect { key: "*.ca_certs_match", reason: CERTIFICATE_STORE },
+];
+
+/// Variables of Go's runtime, each with the text that its value must contain to matter.
+pub const VARIABLES: [(NoEffect, &str); 3] = [
+    (NoEffect { key: "GOMAXPROCS", reason: "limit the processors with a cgroup or taskset" }, ""),
+    (NoEffect { key: "GOMEMLIMIT", reason: "limit the memory with a cgroup" }, ""),
+    // `fips140=on` and `fips140=only`.
+    (NoEffect { key: "GODEBUG", reason: "there is no FIPS 140 mode" }, "fips140=on"),
+];
+
+impl NoEffect {
+    /// Those that a configuration has.
+    pub fn in_configuration(places: &Places) -> Vec<NoEffect> {
+        KEYS.into_iter().filter(|setting| places.find(setting.key).is_some()).collect()
+    }
+
+    /// Those that the environment has.
+    pub fn in_environment(environment: &dyn Environment) -> Vec<NoEffect> {
+        let is_set = |(setting, text): &(NoEffect, &str)| {
+            let value = environment.variable(setting.key);
+            value.is_some_and(|value| String::from_utf8_lossy(&value).contains(text))
+        };
+        VARIABLES.into_iter().filter(is_set).map(|(setting, _)| setting).collect()
+    }
+
+    /// The key without its block.
+    pub fn name(&self) -> &'static str {
+        self.key.rsplit('.').next().unwrap_or(self.key)
+    }
+}
+
+impl fmt::Display for NoEffect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}` has no effect: {}", self.name(), self.reason)
+    }
+}
