@@ -1,5 +1,11 @@
-# A cluster of three with JetStream: `docker compose -f packaging/compose/compose.yaml up`.
-# Clients connect to localhost:4222, 4223 or 4224; the status page is at http://localhost:8222.
+# A cluster of three with JetStream:
+#
+#   ADMIN_PASSWORD=... docker compose -f packaging/compose/compose.yaml up
+#
+# Clients connect to localhost:4222, 4223 or 4224; the status page is at http://localhost:8222. The system user is `admin`.
+
+x-admin: &admin
+  ADMIN_PASSWORD: ${ADMIN_PASSWORD:?choose a password for the system user}
 
 x-server: &server
   image: nats-server
@@ -11,17 +17,17 @@ x-server: &server
 services:
   n1:
     <<: *server
-    environment: { SERVER_NAME: n1 }
+    environment: { <<: *admin, SERVER_NAME: n1 }
     ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222"]
     volumes: ["n1:/data"]
   n2:
     <<: *server
-    environment: { SERVER_NAME: n2 }
+    environment: { <<: *admin, SERVER_NAME: n2 }
     ports: ["127.0.0.1:4223:4222"]
     volumes: ["n2:/data"]
   n3:
     <<: *server
-    environment: { SERVER_NAME: n3 }
+    environment: { <<: *admin, SERVER_NAME: n3 }
     ports: ["127.0.0.1:4224:4222"]
     volumes: ["n3:/data"]
 

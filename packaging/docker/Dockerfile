@@ -6,7 +6,7 @@
 
 FROM rust:1-slim-bookworm AS build
 RUN apt-get update \
- && apt-get install --no-install-recommends -y build-essential cmake \
+ && apt-get install --no-install-recommends -y build-essential \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .

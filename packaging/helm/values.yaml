@@ -1,5 +1,6 @@
 # A cluster of three with JetStream, for the official chart (https://github.com/nats-io/k8s):
 #
+#   kubectl create secret generic nats-admin --from-literal=password=...
 #   helm upgrade --install nats nats/nats --values values.yaml --set container.image.registry=YOUR.REGISTRY
 #
 # To replace the Go servers of a release that exists, keep your own values and change only `container.image`. The
@@ -8,8 +9,19 @@ container:
   image:
     repository: nats-server
     tag: latest
+  env:
+    ADMIN_PASSWORD:
+      valueFrom:
+        secretKeyRef: { name: nats-admin, key: password }
 
 config:
+  # For `nats server ...`, such as `peer-remove`. Other clients need no login.
+  merge:
+    accounts:
+      $SYS:
+        users:
+          - user: admin
+            password: << $ADMIN_PASSWORD >>
   cluster:
     enabled: true
     replicas: 3
