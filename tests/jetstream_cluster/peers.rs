@@ -174,6 +174,7 @@ fn a_stream_moves_with_its_consumers_and_a_move_can_be_cancelled() {
     assert_eq!(error_code(&client.api("STREAM.UPDATE.S", placed(5, "old"))), 10124);
     assert_eq!(error_code(&client.api("STREAM.UPDATE.S", placed(3, "new"))), 10124);
     let cancelled = client.api_ok("STREAM.CANCEL_MOVE.S", Value::Null);
+    assert_eq!(cancelled["type"], "io.nats.jetstream.api.v1.stream_cancel_move_response");
     assert_eq!(cancelled["config"]["placement"]["tags"], json!(["new"]));
     cluster.resume(1);
     cluster.resume(2);

@@ -171,7 +171,7 @@ impl<'a> Call<'a> {
                 StreamCall::Restore => "stream_restore_response",
                 StreamCall::PeerRemove => "stream_remove_peer_response",
                 StreamCall::LeaderStepdown => "stream_leader_stepdown_response",
-                StreamCall::CancelMove => "stream_update_response",
+                StreamCall::CancelMove => "stream_cancel_move_response",
                 StreamCall::PeerEvacuate => "stream_evacuate_peer_response",
                 StreamCall::ConsumerNames => "consumer_names_response",
                 StreamCall::ConsumerList => "consumer_list_response",
@@ -206,6 +206,12 @@ impl<'a> Call<'a> {
     pub fn consumer(&self) -> &'a str {
         if let Call::Consumer { consumer, .. } = *self { consumer } else { "" }
     }
+}
+
+/// Whether a request cancels a move, in the stream's account or in the system account.
+pub fn is_cancel_move(subject: &str) -> bool {
+    let call = subject.strip_prefix(PREFIX).unwrap_or_default();
+    call.strip_prefix("ACCOUNT.").unwrap_or(call).starts_with("STREAM.CANCEL_MOVE.")
 }
 
 /// The prefix of the subjects on which streams acknowledge dead letters. Such an acknowledgement

@@ -80,7 +80,7 @@ impl ClusterState {
             ["ACCOUNT", "STREAM", "CANCEL_MOVE", account, stream] => {
                 let known = level.and_then(|()| self.check_account(account, cx));
                 let begun = known.and_then(|()| self.cancel_move(account, stream, request, cx));
-                ("stream_update_response", begun.map(|()| false))
+                ("stream_cancel_move_response", begun.map(|()| false))
             }
             ["ACCOUNT", "PURGE", account] => {
                 let Err(error) = level else { return self.purge_account(account, request, cx) };

@@ -3,7 +3,7 @@
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::responses::Response;
-use crate::api::subjects::{Call, StreamCall};
+use crate::api::subjects::{Call, StreamCall, is_cancel_move};
 use crate::config::{ConsumerConfig, StorageType, StreamConfig, StreamMeta};
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
@@ -496,8 +496,11 @@ impl StreamEntry {
                     self.stream.advise(Action::Create, cx.now);
                     self.pump_stream(cx);
                 }
-                let is_update = announcement == Announcement::Updated;
-                let call = if is_update { StreamCall::Update } else { StreamCall::Create };
+                let call = match announcement {
+                    Announcement::Updated if is_cancel_move(request.0) => StreamCall::CancelMove,
+                    Announcement::Updated => StreamCall::Update,
+                    _ => StreamCall::Create,
+                };
                 let call = Call::Stream { stream: "", call };
                 (
                     call,

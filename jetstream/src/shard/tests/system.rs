@@ -63,7 +63,7 @@ fn the_system_account_has_no_streams() {
     for (call, kind) in [
         ("STREAM.PEER.REMOVE.S", "stream_remove_peer_response"),
         ("STREAM.PEER.EVACUATE.S", "stream_evacuate_peer_response"),
-        ("STREAM.CANCEL_MOVE.S", "stream_update_response"),
+        ("STREAM.CANCEL_MOVE.S", "stream_cancel_move_response"),
         ("STREAM.LEADER.STEPDOWN.S", "stream_leader_stepdown_response"),
         ("CONSUMER.LEADER.STEPDOWN.S.c", "consumer_leader_stepdown_response"),
         ("CONSUMER.PEER.EVACUATE.S.c", "consumer_evacuate_peer_response"),
