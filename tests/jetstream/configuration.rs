@@ -184,7 +184,7 @@ fn sync_interval_is_the_server_s() {
         let config = server.monitor("/jsz")["config"].clone();
         assert_eq!(config["sync_interval"].as_u64(), interval, "{option}: {config}");
         assert_eq!(config["sync_always"].as_bool(), always, "{option}: {config}");
-        let said = server.log_lines().iter().any(|line| line.contains("`sync_interval: 2m`"));
+        let said = server.log_lines().iter().any(|line| line.contains(r#"`sync_interval: "2m"`"#));
         assert_eq!(said, always.is_some(), "{option}");
     }
 }

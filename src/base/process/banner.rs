@@ -250,7 +250,7 @@ pub fn jetstream(facts: &JetStreamFacts<'_>) -> Vec<Line> {
     lines.push(notice("-------------------------------------------"));
     if facts.durable {
         lines.push(notice(
-            "Messages are synced to disk before they are acknowledged; `sync_interval: 2m` in \
+            "Messages are synced to disk before they are acknowledged; `sync_interval: \"2m\"` in \
              `jetstream {}` acknowledges sooner and syncs later",
         ));
     }
