@@ -1,0 +1,237 @@
+//! docs/configuration.md against the parser and the rules of a reload.
+//!
+//! Each `##` section of the page is a [`Block`], and each row of its tables a [`Row`]. A default is compared if it is written
+//! as a value, in backticks. The others are prose, mostly because the options keep a zero that a later stage replaces.
+
+mod samples;
+
+use nats_server::base::config::Options;
+use nats_server::base::config::claims::UnverifiedClaims;
+use nats_server::base::config::environment::ProcessEnvironment;
+use nats_server::base::config::no_effect;
+use nats_server::base::config::report::{ConfigError, Diagnostic};
+use nats_server::base::process::banner::KNOWN_FEATURE_FLAGS;
+use nats_server::server::reload::compare::{Running, compare};
+use samples::{BLOCKS, Block, Samples};
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use crate::{files_below, read};
+
+const PAGE: &str = "docs/configuration.md";
+const PARSER: &str = "src/base/config/options";
+
+struct Row {
+    block: &'static Block,
+    /// The key, then its aliases.
+    names: Vec<String>,
+    kind: String,
+    default: String,
+    reload: String,
+    meaning: String,
+}
+
+impl Row {
+    fn key(&self) -> &str {
+        &self.names[0]
+    }
+
+    fn place(&self) -> String {
+        format!("{}, {}", self.block.heading, self.key())
+    }
+}
+
+fn in_backticks(text: &str) -> Vec<String> {
+    text.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
+fn rows() -> Vec<Row> {
+    let mut rows = Vec::new();
+    for section in read(PAGE).split("\n## ").skip(1) {
+        let heading = section.lines().next().unwrap().replace('`', "");
+        let block = BLOCKS.iter().find(|block| block.heading == heading).expect(&heading);
+        for line in section.lines().filter(|line| line.starts_with("| `")) {
+            let cells: Vec<_> = line.split('|').map(|cell| cell.trim().to_owned()).collect();
+            let [_, names, kind, default, reload, meaning, _] = cells.try_into().expect(line);
+            rows.push(Row { block, names: in_backticks(&names), kind, default, reload, meaning });
+        }
+    }
+    rows
+}
+
+/// The options with their defaults, or the errors and warnings.
+fn load(text: &str) -> Result<Options, Vec<String>> {
+    // The command line sets this before the file is read.
+    let mut options = Options { logtime: true, ..Options::default() };
+    let report = match options.load_text_with(&ProcessEnvironment, &UnverifiedClaims, text) {
+        Ok(report) | Err(ConfigError::Content(report)) => report,
+        Err(error) => panic!("{error} in {text}"),
+    };
+    if !report.is_empty() {
+        return Err(report
+            .errors
+            .iter()
+            .chain(&report.warnings)
+            .map(Diagnostic::to_string)
+            .collect());
+    }
+    options.apply_defaults();
+    // They tell which keys were written, not what those mean.
+    options.explicit_in_file.clear();
+    options.without_effect.clear();
+    options.authorization_defined = false;
+    Ok(options)
+}
+
+/// Checks every row, and reports all that fail.
+fn check_rows(check: impl Fn(&Row, &Samples) -> Result<(), String>) {
+    let samples = Samples::new();
+    let failure = |row: &Row| Some(format!("{}: {}", row.place(), check(row, &samples).err()?));
+    let failures: Vec<String> = rows().iter().filter_map(failure).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+fn loaded(row: &Row, samples: &Samples, name: &str, value: &str) -> Result<Options, String> {
+    let text = samples.configuration(row, &format!("{name}: {value}"));
+    load(&text).map_err(|errors| format!("{errors:?} in {text}"))
+}
+
+fn require(holds: bool, otherwise: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(otherwise.to_owned()) }
+}
+
+#[test]
+fn every_key_takes_values_of_its_type_and_its_aliases_mean_the_same() {
+    check_rows(|row, samples| {
+        if row.kind == "refused" {
+            return require(loaded(row, samples, row.key(), "a").is_err(), "it is accepted");
+        }
+        for value in samples.values(row) {
+            let options = loaded(row, samples, row.key(), &value)?;
+            for alias in &row.names[1..] {
+                require(loaded(row, samples, alias, &value)? == options, "an alias differs")?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn writing_a_default_changes_nothing() {
+    check_rows(|row, samples| {
+        let value = row.default.strip_prefix('`').and_then(|value| value.strip_suffix('`'));
+        let Some(value) = value else { return Ok(()) };
+        let without = load(&samples.configuration(row, "")).map_err(|errors| errors.join(", "))?;
+        require(loaded(row, samples, row.key(), value)? == without, "the default is another")
+    });
+}
+
+#[test]
+fn a_reload_accepts_the_changes_that_the_page_says() {
+    check_rows(|row, samples| {
+        if row.reload.is_empty() {
+            // A block's section has the answer. `no_tls` only confirms that there is no `tls`.
+            let is_excused = ["block", "refused"].contains(&&*row.kind) || row.key() == "no_tls";
+            return require(is_excused, "it does not say");
+        }
+        let values = samples.values(row);
+        let old = loaded(row, samples, row.key(), &values[0])?;
+        let new = loaded(row, samples, row.key(), values.last().unwrap())?;
+        require(old != new || row.meaning == "No effect.", "its values make no difference")?;
+        let accepts = |old: &Options, new| {
+            let running = Running { port: old.port.to_bind().unwrap(), jetstream: true };
+            compare(old, new, running).is_ok()
+        };
+        let found = match (accepts(&old, &new), accepts(&new, &old)) {
+            (true, true) => "yes",
+            (true, false) => "upwards",
+            (false, true) => "downwards",
+            (false, false) => "no",
+        };
+        require(found == row.reload, found)
+    });
+}
+
+/// The string literals of a source file that could be keys, each with the text after it.
+fn literals(source: &str) -> Vec<(&str, &str)> {
+    let code = source.split("#[cfg(test)]").next().unwrap();
+    let is_key = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    let candidates = code.match_indices('"').filter_map(|(at, _)| code[at + 1..].split_once('"'));
+    let is_word = |word: &str| word.starts_with(char::is_alphabetic) && word.chars().all(is_key);
+    candidates.filter(|(word, _)| is_word(word)).collect()
+}
+
+/// A block knows a word if the parser treats it differently from nonsense.
+#[test]
+fn every_block_knows_exactly_the_keys_of_its_section() {
+    let (rows, samples) = (rows(), Samples::new());
+    let mut differing = Vec::new();
+    for block in &BLOCKS {
+        let reaction = |word: &str| {
+            // Few keys take a time. Some blocks call a key unknown unless its value has the right type.
+            ["2020-01-01T00:00:00Z", "a", "true"].map(|value| {
+                let text = samples.fill(block.template, &format!("{word}: {value}"));
+                let errors = load(&text).err().unwrap_or_default();
+                errors.join("\n").replacen(&format!("{word:?}"), "KEY", 1)
+            })
+        };
+        let source = read(&format!("{PARSER}/{}.rs", block.source));
+        let words: BTreeSet<&str> = literals(&source).into_iter().map(|(word, _)| word).collect();
+        let unknown = reaction("nonsense");
+        let known: BTreeSet<&str> = words.into_iter().filter(|w| reaction(w) != unknown).collect();
+        let own = rows.iter().filter(|row| row.block.heading == block.heading);
+        let documented: BTreeSet<&str> = own.flat_map(|row| &row.names).map(|n| &**n).collect();
+        assert!(!known.is_empty(), "{}", block.heading);
+        let keys = known.symmetric_difference(&documented);
+        differing.extend(keys.map(|key| format!("{}, {key}", block.heading)));
+    }
+    assert!(differing.is_empty(), "{differing:#?}");
+}
+
+/// Finds a new block, which has no section yet.
+#[test]
+fn every_word_that_the_parser_matches_is_on_the_page() {
+    /// Other spellings of values, and the certificate stores of Windows.
+    const LEFT_OUT: [&str; 4] =
+        ["disable", "auto_fallback", "windowscurrentuser", "windowslocalmachine"];
+    let page: BTreeSet<String> = read(PAGE).lines().flat_map(in_backticks).collect();
+    for file in files_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join(PARSER)) {
+        for (word, rest) in literals(&fs::read_to_string(&file).unwrap()) {
+            let is_pattern = ["=>", "| "].iter().any(|next| rest.trim_start().starts_with(next));
+            let is_there = page.contains(word) || LEFT_OUT.contains(&word);
+            assert!(!is_pattern || is_there, "{word} of {}", file.display());
+        }
+    }
+    for (flag, _) in KNOWN_FEATURE_FLAGS {
+        assert!(page.contains(flag), "{flag}");
+    }
+}
+
+#[test]
+fn what_has_no_effect_is_documented_and_warned_of_at_the_start() {
+    let samples = Samples::new();
+    let config = samples.fill(
+        "prof_block_rate: 1, feature_flags { js_raft_delete_range: false }
+         jetstream { enabled: false, max_concurrent_io: 4096, meta_compact_sync: true, tpm { pcr: 1 } }
+         tls { cert_file: <cert 1>, key_file: <key 1>, cert_match: a, cert_match_by: subject
+               cert_match_skip_invalid: true, ca_certs_match: [a] }",
+        "",
+    );
+    let variables = [("GOMAXPROCS", "2"), ("GOMEMLIMIT", "1GiB"), ("GODEBUG", "a=1,fips140=only")];
+    let log = support::Server::start_with_variables(&variables, &config).log_lines();
+    let compatibility = read("docs/compatibility.md");
+    for setting in no_effect::KEYS.into_iter().chain(no_effect::VARIABLES.map(|(it, _)| it)) {
+        let warning = format!("[WRN] {setting}");
+        assert!(log.iter().any(|line| line.ends_with(&warning)), "{warning}: {log:#?}");
+        assert!(compatibility.contains(&format!("`{}", setting.name())), "{setting}");
+    }
+    check_rows(|row, samples| {
+        let Some(value) = samples.values(row).pop() else { return Ok(()) };
+        let text = samples.configuration(row, &format!("{}: {value}", row.key()));
+        let mut options = Options::default();
+        options.load_text(&ProcessEnvironment, &text).map_err(|error| error.to_string())?;
+        let is_warned_of = !options.without_effect.is_empty();
+        require(is_warned_of || row.meaning != "No effect.", "no warning")
+    });
+}
