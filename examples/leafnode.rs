@@ -1,10 +1,5 @@
 //! A program with a leafnode inside: it opens no port, and prints what the hub's clients publish on `greet.*`.
-//!
-//! ```sh
-//! echo 'leafnodes { port: 7422 }' > hub.conf && nats-server -c hub.conf &
-//! cargo run --example leafnode nats://127.0.0.1:7422 &
-//! nats pub greet.world hello
-//! ```
+//! docs/embedding.md has the commands.
 
 use nats_server::embed::{Builder, Config};
 use std::error::Error;

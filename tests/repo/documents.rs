@@ -1,24 +1,8 @@
 //! The repository stands on its own: a reader can open every document that it names.
 
+use crate::files_below;
 use std::fs;
-use std::path::{Path, PathBuf};
-
-/// Folders that builds, fuzzers and package managers fill.
-const GENERATED: [&str; 5] = [".git", "target", "node_modules", "corpus", "artifacts"];
-
-fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(dir).expect("a directory") {
-        let entry = entry.expect("an entry");
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        if entry.file_type().expect("a type").is_dir() {
-            if !GENERATED.contains(&name.as_str()) && !name.starts_with('.') {
-                sources(&path, found);
-            }
-        } else if name.ends_with(".rs") || name.ends_with(".md") {
-            found.push(path);
-        }
-    }
-}
+use std::path::Path;
 
 /// The relative paths of Markdown files in a text.
 fn cited(text: &str) -> impl Iterator<Item = &str> {
@@ -36,8 +20,7 @@ fn citations_are_found_in_links_and_sentences() {
 #[test]
 fn every_cited_document_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut files = Vec::new();
-    sources(root, &mut files);
+    let mut files = files_below(root);
     files.retain(|file| !file.ends_with(file!()));
     let mut missing = Vec::new();
     for file in &files {
@@ -47,4 +30,43 @@ fn every_cited_document_exists() {
     }
     assert!(files.contains(&root.join("README.md")));
     assert!(missing.is_empty(), "{missing:#?}");
+}
+
+/// The anchor that GitHub gives a heading.
+fn anchor(heading: &str) -> String {
+    let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
+    heading.trim().to_lowercase().chars().filter(kept).collect::<String>().replace(' ', "-")
+}
+
+#[test]
+fn every_link_leads_to_a_file_and_a_heading() {
+    let mut broken = Vec::new();
+    let files = files_below(Path::new(env!("CARGO_MANIFEST_DIR")));
+    for page in files.iter().filter(|file| file.extension().is_some_and(|it| it == "md")) {
+        let text = fs::read_to_string(page).expect("text");
+        let links = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+        for link in links.filter(|link| !link.contains("://")) {
+            let (name, fragment) = link.split_once('#').unwrap_or((link, ""));
+            let target = if name.is_empty() { page.clone() } else { page.with_file_name(name) };
+            let has_heading = || {
+                let text = fs::read_to_string(&target).expect("text");
+                let mut headings = text.lines().filter(|line| line.starts_with('#'));
+                headings.any(|heading| anchor(heading.trim_start_matches('#')) == fragment)
+            };
+            if !target.exists() || !(fragment.is_empty() || has_heading()) {
+                broken.push(format!("{}: {link}", page.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn the_index_lists_every_page_of_the_manual() {
+    let index = crate::read("docs/README.md");
+    for page in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")).expect("docs") {
+        let name = page.expect("an entry").file_name().into_string().expect("a name");
+        let is_page = name.ends_with(".md") && name != "README.md";
+        assert!(!is_page || index.contains(&format!("]({name})")), "{name}");
+    }
 }

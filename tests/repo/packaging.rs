@@ -1,16 +1,14 @@
 //! What operators install: the entry point of the image, its configuration, the systemd unit, and the commands
 //! of the README.
 
+use crate::read;
+use nats_server::base::info::{OWN_VERSION, VERSION};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
 const SERVER: &str = env!("CARGO_BIN_EXE_nats-server");
-
-fn read(path: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect(path)
-}
 
 /// What the entry point of the image runs with these arguments.
 fn entered(arguments: &[&str]) -> String {
@@ -67,11 +65,11 @@ fn the_unit_gives_the_server_what_it_needs() {
 }
 
 #[test]
-fn the_readme_names_flags_and_files_that_exist() {
+fn the_readme_and_the_page_on_installing_name_flags_and_files_that_exist() {
     let help = Command::new(SERVER).arg("--help").output().expect("it runs");
     let help = [help.stdout, help.stderr].concat();
     let help = String::from_utf8(help).expect("text");
-    let readme = read("README.md");
+    let readme = read("README.md") + &read("docs/install.md");
     let mut flags = 0;
     for line in readme.lines() {
         // What follows the image's or the program's name are flags of the server.
@@ -92,7 +90,7 @@ fn the_readme_names_flags_and_files_that_exist() {
             assert!(path.exists(), "{word}");
         }
     }
-    for said in ["cmake", "nats pub", "docker build", "systemctl"] {
+    for said in ["nats pub", "docker build", "systemctl"] {
         assert!(readme.contains(said), "{said}");
     }
 }
@@ -103,8 +101,19 @@ fn the_configurations_of_the_package_and_of_the_compose_file_are_valid() {
     for file in ["packaging/debian/nats-server.conf", "packaging/compose/cluster.conf"] {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
         let mut check = Command::new(SERVER);
-        check.env("SERVER_NAME", "n1").arg("-t").arg("-c").arg(file).arg("-sd").arg(store.path());
+        check.env("SERVER_NAME", "n1").env("ADMIN_PASSWORD", "secret");
+        check.arg("-t").arg("-c").arg(file).arg("-sd").arg(store.path());
         let checked = check.output().expect("it runs");
         assert!(checked.status.success(), "{checked:?}");
     }
+}
+
+#[test]
+fn a_release_has_this_version_and_its_section_of_the_changelog() {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/release-notes");
+    let notes = |tag: &str| Command::new(&script).arg(tag).output().expect("it runs");
+    let own = notes(&format!("v{OWN_VERSION}"));
+    assert!(own.status.success(), "{own:?}");
+    assert!(String::from_utf8_lossy(&own.stdout).contains(&format!("NATS {VERSION}")), "{own:?}");
+    assert!(!notes(&format!("v{VERSION}")).status.success());
 }
