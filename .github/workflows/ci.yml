@@ -36,7 +36,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: cargo doc --locked --workspace --no-deps
         env:
-          RUSTDOCFLAGS: -D warnings
+          # The readers have the source, so a comment may name a private item.
+          RUSTDOCFLAGS: -D warnings -A rustdoc::private_intra_doc_links
 
   minimum-rust:
     name: The oldest supported Rust

@@ -54,7 +54,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// What a connection's state machine can do besides staging: see [`Service::input`].
+/// What a connection's state machine can do besides staging: see [`crate::Service::input`].
 pub struct Io<'a> {
     /// Ticks (milliseconds) since the reactor started.
     pub now: u64,
@@ -163,7 +163,7 @@ impl<'a> Io<'a> {
         self.start_tls = Some(session.into());
     }
 
-    /// Like `start_tls`, for a handshake that may block: each step goes to [`Service::handshake`].
+    /// Like `start_tls`, for a handshake that may block: each step goes to [`crate::Service::handshake`].
     pub fn start_tls_elsewhere(&mut self, session: impl Into<TlsSession>) {
         self.start_tls(session);
         self.tls_elsewhere = true;

@@ -302,7 +302,7 @@ pub trait Store: Send {
     /// Appends a message whose sequence and time were decided elsewhere. The sequence must be the
     /// next one, or 0 to have it chosen, else [`StoreError::SequenceMismatch`].
     ///
-    /// [`StoreError::SequenceMismatch`]: crate::error::StoreError::SequenceMismatch
+    /// [`StoreError::SequenceMismatch`]: crate::store::error::StoreError::SequenceMismatch
     fn store_raw_message(
         &mut self,
         message: NewMessage<'_>,

@@ -37,7 +37,7 @@ pub struct SourcePosition {
 pub type ExportedPositions = BTreeMap<String, Option<SourcePosition>>;
 
 /// The positions of a stream's sources, by index name
-/// ([`index_name`](crate::stream::sourcing::names::index_name)).
+/// ([`index_name`]).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SourcePositions {
     /// All configured sources. `None` if the position is lost.

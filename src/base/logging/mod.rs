@@ -6,8 +6,8 @@
 //! written must not stop a server that can still serve.
 //!
 //! * [`logger`]: the shared handle, level switches, configuration and re-opening;
-//! * [`line`]: the text of a line;
-//! * [`file`]: the rotating file;
+//! * [`line`](mod@line): the text of a line;
+//! * [`file`](mod@file): the rotating file;
 //! * [`syslog`]: local and remote syslog;
 //! * [`label`]: how a connection is named in a line;
 //! * [`trace`]: protocol and payload trace texts;

@@ -2,7 +2,7 @@
 //! for each account with MQTT clients.
 //!
 //! A connection queues an [`Command`] without blocking, and is not read until a
-//! [`Message::Mqtt`](crate::connections::worker::Message::Mqtt) brings the outcome. That bounds the queue to one
+//! [`Message::Mqtt`] brings the outcome. That bounds the queue to one
 //! order per connection.
 
 use super::api::delete_message;

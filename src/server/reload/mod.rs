@@ -1,6 +1,6 @@
 //! Reloading the configuration of a running server.
 //!
-//! * [`compare`]: finds the changed options and rejects unsupported changes;
+//! * [`compare`](mod@compare): finds the changed options and rejects unsupported changes;
 //! * [`change`]: one change, and its lines in the log;
 //! * [`certificates`]: picks up changed certificate files without a reload;
 //! * this file: the sequence. Every step that can fail runs before anything is changed, so an unusable file changes

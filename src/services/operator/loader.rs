@@ -2,7 +2,7 @@
 //! answers requests about them.
 //!
 //! It may block on the disk, but never on another server ([`loading`]). A connection that needs an account sends an
-//! [`Command`] and gets [`Notice::AccountFetched`].
+//! [`Command`] and gets `Notice::AccountFetched`.
 
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
