@@ -102,7 +102,7 @@ impl Admin {
                 let begun = known.and_then(|()| {
                     StreamApi::new(request, reconciler).cancel_move(account, stream, cx)
                 });
-                ("stream_update_response", begun.map(|()| false))
+                ("stream_cancel_move_response", begun.map(|()| false))
             }
             ["ACCOUNT", "PURGE", account] => {
                 let Err(error) = level else {
