@@ -555,8 +555,10 @@ impl Connection {
         let Some(peer) = &self.peer else { return };
         let limit = peer.receive_maximum.min(self.hub.max_ack_pending());
         let (version, hash) = (peer.version, peer.hash);
-        let reactors = self.hub.reactors.clone();
-        let session = Session::new(shared, reactors, version, hash, peer.max_packet_bytes, limit);
+        let (reactors, queues) =
+            (self.hub.reactors.clone(), self.hub.queues(self.client.account()));
+        let session =
+            Session::new(shared, reactors, version, hash, peer.max_packet_bytes, limit, queues);
         self.session = Some(session);
         self.stage = Stage::Open;
         if peer.keep_alive_ms > 0 {

@@ -14,9 +14,15 @@
 use super::message::seconds_left;
 use parser::mqtt::PacketId;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it after `ack_wait`.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
+/// The same while the queues of the account's connections hold [`MAX_ACCOUNT_BYTES`]. Each has a copy of its own, and
+/// keeps it for as long as the client acknowledges nothing.
+const ASSURED_WAITING_BYTES: usize = 256 * 1024;
+const MAX_ACCOUNT_BYTES: usize = 64 * 1024 * 1024;
 /// About what a queued packet takes besides its bytes: its entries and its ack subject.
 const WAITING_OVERHEAD_BYTES: usize = 256;
 
@@ -88,6 +94,36 @@ impl Waiting {
     }
 }
 
+/// The bytes that are queued for all connections of an account.
+#[derive(Clone, Default)]
+pub struct AccountQueues(Arc<AtomicUsize>);
+
+/// The bytes of one connection's queue. They count for its account until this is dropped.
+#[derive(Default)]
+struct QueuedBytes {
+    own: usize,
+    account: AccountQueues,
+}
+
+impl QueuedBytes {
+    fn has_room_for(&self, bytes: usize) -> bool {
+        let is_spent = self.account.0.load(Ordering::Relaxed) + bytes > MAX_ACCOUNT_BYTES;
+        self.own + bytes <= if is_spent { ASSURED_WAITING_BYTES } else { MAX_WAITING_BYTES }
+    }
+
+    fn set(&mut self, bytes: usize) {
+        // Wraps around to subtract.
+        self.account.0.fetch_add(bytes.wrapping_sub(self.own), Ordering::Relaxed);
+        self.own = bytes;
+    }
+}
+
+impl Drop for QueuedBytes {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 /// What the caller must do with an offered message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Offer {
@@ -112,7 +148,7 @@ pub struct Deliveries {
     waiting_acks: BTreeMap<Source, Box<[u8]>>,
     /// The ack subjects of messages that expired while they waited.
     expired: Vec<Box<[u8]>>,
-    waiting_bytes: usize,
+    waiting_bytes: QueuedBytes,
     /// The most unacknowledged packets that the client accepts.
     limit: usize,
     /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per connection.
@@ -126,6 +162,12 @@ impl Deliveries {
     /// Creates an empty state for a client that accepts `limit` unacknowledged packets. `strict` selects MQTT 5 rules.
     pub fn new(limit: u16, strict: bool) -> Deliveries {
         Deliveries { limit: usize::from(limit).max(1), strict, ..Deliveries::default() }
+    }
+
+    /// Counts the queued packets together with those of the account's other connections.
+    #[must_use]
+    pub fn within(self, account: AccountQueues) -> Deliveries {
+        Deliveries { waiting_bytes: QueuedBytes { own: 0, account }, ..self }
     }
 
     /// Changes the limit of unacknowledged packets.
@@ -188,11 +230,11 @@ impl Deliveries {
     }
 
     fn has_room_for(&self, waiting: &Waiting) -> bool {
-        self.waiting.is_empty() || self.waiting_bytes + waiting.bytes() <= MAX_WAITING_BYTES
+        self.waiting.is_empty() || self.waiting_bytes.has_room_for(waiting.bytes())
     }
 
     fn push(&mut self, source: Option<Source>, waiting: Waiting) {
-        self.waiting_bytes += waiting.bytes();
+        self.waiting_bytes.set(self.waiting_bytes.own + waiting.bytes());
         self.waiting.push_back((source, waiting));
         self.check_invariants();
     }
@@ -233,7 +275,7 @@ impl Deliveries {
                 self.free_id(source.map_or(self.last_own.wrapping_add(1), Source::first_id))
             && let Some((source, waiting)) = self.waiting.pop_front()
         {
-            self.waiting_bytes -= waiting.bytes();
+            self.waiting_bytes.set(self.waiting_bytes.own - waiting.bytes());
             let ack = source.and_then(|source| self.waiting_acks.remove(&source));
             if waiting.expires_at.is_some_and(|at| at <= now) {
                 self.expired.extend(ack);
@@ -295,7 +337,7 @@ impl Deliveries {
         if self.waiting_acks.range(its).next().is_some() {
             self.waiting.retain(|(source, _)| !is_its(source));
             self.waiting_acks.retain(|source, _| source.consumer != consumer);
-            self.waiting_bytes = self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum();
+            self.waiting_bytes.set(self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum());
         }
         self.check_invariants();
     }
@@ -315,7 +357,8 @@ impl Deliveries {
             std::mem::take(&mut self.releasing).into_values().map(|releasing| releasing.ack);
         let released = released.filter(|ack| !ack.is_empty());
         let all = released.chain(open.into_iter().map(|(_, ack)| ack)).collect();
-        *self = Deliveries { limit: self.limit, strict: self.strict, ..Deliveries::default() };
+        let empty = Deliveries { limit: self.limit, strict: self.strict, ..Deliveries::default() };
+        *self = empty.within(self.waiting_bytes.account.clone());
         all
     }
 
@@ -327,7 +370,7 @@ impl Deliveries {
             let waiting: usize = self.waiting.iter().map(|(_, waiting)| waiting.bytes()).sum();
             let sources = self.waiting.iter().filter(|(source, _)| source.is_some());
             assert_eq!(sources.count(), self.waiting_acks.len());
-            assert_eq!(self.waiting_bytes, waiting);
+            assert_eq!(self.waiting_bytes.own, waiting);
             assert!(self.sent.keys().all(|id| !self.releasing.contains_key(id)));
         }
     }
@@ -420,6 +463,25 @@ mod tests {
         let mut large = Deliveries::new(1, false);
         large.wait(at(FOO, 2), b"x", waiting(vec![0; 2 * MAX_WAITING_BYTES]));
         assert_eq!(large.waiting.len(), 1, "one may be larger than all");
+    }
+
+    #[test]
+    fn the_connections_of_an_account_share_the_room_for_packets_that_wait() {
+        let account = AccountQueues::default();
+        let filled = || {
+            let mut deliveries = Deliveries::new(1, false).within(account.clone());
+            let packet = || waiting(vec![0; ASSURED_WAITING_BYTES / 2 - WAITING_OVERHEAD_BYTES]);
+            while deliveries.wait_retained(packet()) {}
+            deliveries
+        };
+        let mut all = [(); 6].map(|()| filled());
+        let (most, least) = (MAX_WAITING_BYTES, ASSURED_WAITING_BYTES);
+        let bytes = all.each_ref().map(|it| it.waiting_bytes.own);
+        assert_eq!(bytes, [most, most, most, most, least, least]);
+        all[0].give_back();
+        assert_eq!(filled().waiting_bytes.own, most - 2 * least);
+        drop(all);
+        assert_eq!(account.0.load(Ordering::Relaxed), 0);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 use super::api::delete_message;
 use super::connection::Event;
+use super::deliveries::AccountQueues;
 use super::message::MessageProperties;
 use super::names::{IdHash, RETAINED, RETAINED_PREFIX, request_info};
 use super::receiver::Receiver;
@@ -92,6 +93,7 @@ pub struct MqttService {
     /// The consumer settings, read by the `mqtt` thread.
     consumers: Mutex<ConsumerSettings>,
     names: Mutex<HashMap<u32, Arc<Names>>>,
+    queues: Mutex<HashMap<u32, AccountQueues>>,
     requests: AtomicU64,
 }
 
@@ -138,6 +140,7 @@ impl MqttService {
             mail: CommandQueue::new(Inbox::new()),
             consumers: Mutex::new(consumers),
             names: Mutex::default(),
+            queues: Mutex::default(),
             requests: AtomicU64::new(0),
         }))
     }
@@ -211,6 +214,11 @@ impl MqttService {
             Arc::new(Names { replies: format!("$MQTT.JSA.{}.", self.server_hash), api })
         };
         names.entry(account.id).or_insert_with(make).clone()
+    }
+
+    /// Returns the count of what an account's connections have queued behind their windows.
+    pub(crate) fn queues(&self, account: &Account) -> AccountQueues {
+        self.queues.lock().entry(account.id).or_default().clone()
     }
 
     /// Returns a reply subject for the removal of a retained message. The response on it triggers the deletion of

@@ -1,6 +1,6 @@
 //! The session state that an MQTT connection shares with the threads that deliver to it.
 
-use super::deliveries::Deliveries;
+use super::deliveries::{AccountQueues, Deliveries};
 use super::names::IdHash;
 use crate::connections::reactors::Reactors;
 use crate::core::peers::ClientShared;
@@ -46,6 +46,8 @@ pub struct Session {
     limit: AtomicU16,
     /// The unacknowledged packets. Allocated on first use: most sessions are idle or use QoS 0.
     deliveries: Mutex<Option<Box<Deliveries>>>,
+    /// What the account's connections have queued behind their windows.
+    queues: AccountQueues,
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<Held>>>,
     requests: Mutex<Requests>,
@@ -62,6 +64,7 @@ impl Session {
         hash: IdHash,
         max_packet_bytes: usize,
         limit: u16,
+        queues: AccountQueues,
     ) -> Arc<Session> {
         Arc::new(Session {
             client,
@@ -71,6 +74,7 @@ impl Session {
             max_packet_bytes,
             limit: AtomicU16::new(limit),
             deliveries: Mutex::new(None),
+            queues,
             held: Mutex::new(None),
             requests: Mutex::default(),
             doubly: Mutex::default(),
@@ -81,7 +85,9 @@ impl Session {
     pub fn deliveries(&self) -> MappedMutexGuard<'_, Deliveries> {
         let new = || {
             let limit = self.limit.load(Ordering::Relaxed);
-            Box::new(Deliveries::new(limit, self.version == Version::V5))
+            Box::new(
+                Deliveries::new(limit, self.version == Version::V5).within(self.queues.clone()),
+            )
         };
         MutexGuard::map(self.deliveries.lock(), |deliveries| {
             &mut **deliveries.get_or_insert_with(new)
