@@ -5,6 +5,7 @@
 //! Nmqtt-Pub:<QoS>[<flags>] CR LF      first; flags are the low nibble of the PUBLISH packet, in hex
 //! Nmqtt-Subject:<subject> CR LF       only while a message with QoS 2 waits for its PUBREL
 //! Nmqtt-Mapped:<subject> CR LF        there too, if a mapping has led to that subject
+//! Nmqtt-Domain:<domain> CR LF         there too, if the session is stored in a JetStream domain
 //! <properties of MQTT 5> CR LF
 //! CR LF
 //! ```
@@ -15,7 +16,7 @@
 
 pub use crate::core::peers::mqtt::{Published, published};
 
-use crate::core::peers::mqtt::{PUBLISH, START};
+use crate::core::peers::mqtt::{DOMAIN, PUBLISH, START};
 use data_encoding::BASE64;
 use parser::encode::Decimal;
 use parser::headers::{self, VERSION_LINE};
@@ -79,12 +80,13 @@ pub fn put_header(out: &mut Vec<u8>, published: Published, extra: &MessageProper
 }
 
 /// Appends the header of a message that waits for its PUBREL. `original` is the subject before a
-/// mapping, or empty.
+/// mapping, and `domain` that of the session; either may be empty.
 pub fn put_staged_header(
     out: &mut Vec<u8>,
     published: Published,
     subject: &[u8],
     original: &[u8],
+    domain: &str,
     extra: &MessageProperties<'_>,
 ) {
     out.extend_from_slice(START);
@@ -95,8 +97,20 @@ pub fn put_staged_header(
     if !original.is_empty() {
         put(out, MAPPED, original);
     }
+    put_domain(out, domain);
     put_extra(out, extra);
     out.extend_from_slice(b"\r\n");
+}
+
+fn put_domain(out: &mut Vec<u8>, domain: &str) {
+    if !domain.is_empty() {
+        put(out, DOMAIN, domain.as_bytes());
+    }
+}
+
+/// Whether the header names another domain than this one.
+pub fn is_of_another_domain(header: &[u8], domain: &str) -> bool {
+    headers::get(header, DOMAIN).is_some_and(|named| named != domain.as_bytes())
 }
 
 fn put_flags(out: &mut Vec<u8>, published: Published) {
@@ -199,7 +213,7 @@ pub fn staged_subjects(header: &[u8]) -> Option<(&[u8], &[u8])> {
 pub fn property_lines(header: &[u8]) -> Vec<u8> {
     let mut lines = Vec::new();
     for (name, value) in headers::fields(header) {
-        if ![PUBLISH, SUBJECT, MAPPED].contains(&name) {
+        if ![PUBLISH, SUBJECT, MAPPED, DOMAIN].contains(&name) {
             put(&mut lines, name, value);
         }
     }
@@ -211,10 +225,11 @@ pub fn is_published_by(header: &[u8], client: &[u8]) -> bool {
     header.len() > PLAIN_HEADER_BYTES && headers::get(header, PUBLISHER) == Some(client)
 }
 
-/// The header of a PUBREL that waits for its PUBCOMP.
-pub fn release_header(id: u16) -> Vec<u8> {
+/// The header of a PUBREL that waits for its PUBCOMP. `domain` is that of the session, or empty.
+pub fn release_header(id: u16, domain: &str) -> Vec<u8> {
     let mut header = VERSION_LINE.to_vec();
     put(&mut header, RELEASE, Decimal::new(u64::from(id)).as_bytes());
+    put_domain(&mut header, domain);
     header.extend_from_slice(b"\r\n");
     header
 }
@@ -326,7 +341,7 @@ mod tests {
     fn staged_messages_have_the_references_header() {
         let mut header = Vec::new();
         let retained = Published { qos: QoS::ExactlyOnce, retain: true };
-        put_staged_header(&mut header, retained, b"a.b", b"c", &MessageProperties::default());
+        put_staged_header(&mut header, retained, b"a.b", b"c", "", &MessageProperties::default());
         let expected = "NATS/1.0\r\nNmqtt-Pub:25\r\nNmqtt-Subject:a.b\r\nNmqtt-Mapped:c\r\n\r\n";
         assert_eq!(text(&header), expected);
         assert_eq!(published(&header), Some(retained));
@@ -336,8 +351,8 @@ mod tests {
 
     #[test]
     fn releases_name_their_packet() {
-        assert_eq!(text(&release_header(123)), "NATS/1.0\r\nNmqtt-PubRel:123\r\n\r\n");
-        assert_eq!(released(&release_header(65_535)), 65_535);
+        assert_eq!(text(&release_header(123, "")), "NATS/1.0\r\nNmqtt-PubRel:123\r\n\r\n");
+        assert_eq!(released(&release_header(65_535, "")), 65_535);
         for none in [&b""[..], b"NATS/1.0\r\n\r\n", b"NATS/1.0\r\nNmqtt-PubRel:70000\r\n\r\n"] {
             assert_eq!(released(none), 0);
         }

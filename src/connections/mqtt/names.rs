@@ -5,6 +5,7 @@ pub use crate::core::peers::mqtt::MESSAGES_PREFIX;
 
 use crate::base::identity::name_hash;
 use crate::base::json;
+use crate::core::peers::mqtt::{RELEASE_PREFIX, STAGED_PREFIX};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use std::fmt;
@@ -53,7 +54,7 @@ impl IdHash {
 
     /// The subject of a session's PUBREL packets in [`RELEASES`].
     pub fn release_subject(self) -> String {
-        format!("$MQTT.out.pubrel.{self}")
+        format!("{RELEASE_PREFIX}{self}")
     }
 
     /// The deliver subject of the session's PUBREL consumer.
@@ -89,10 +90,10 @@ pub fn staging_prefix(client_id: &str) -> String {
         && !client_id.contains([' ', '\t', '\r', '\n', '\x0c', '.', '*', '>'])
         && !client_id.contains(char::is_control);
     if is_token {
-        return format!("$MQTT.qos2.in.{client_id}.");
+        return format!("{STAGED_PREFIX}{client_id}.");
     }
     let digest = data_encoding::HEXLOWER.encode(&Sha256::digest(client_id.as_bytes()));
-    format!("$MQTT.qos2.in.{digest}.id.")
+    format!("{STAGED_PREFIX}{digest}.id.")
 }
 
 /// Returns the second sid and subject for a filter that ends in `.>`, since MQTT's `#` also matches the parent level.

@@ -524,6 +524,11 @@ impl Connection {
 
     // ---- QoS 2 from the client ----
 
+    /// The JetStream domain of the session, or empty.
+    pub(super) fn domain(&self) -> &str {
+        self.peer.as_ref().map_or("", |peer| &peer.names.domain)
+    }
+
     fn staging_subject(&self, id: PacketId) -> String {
         let client_id = self.peer.as_ref().map_or("", |peer| &peer.client_id);
         format!("{}{id}", staging_prefix(client_id))
@@ -543,7 +548,8 @@ impl Connection {
         let mut header = Vec::new();
         let extra = MessageProperties { response_topic: true, ..extra };
         let (subject, original) = (&self.target.subject, &self.target.original);
-        message::put_staged_header(&mut header, published, subject, original, &extra);
+        let domain = self.domain();
+        message::put_staged_header(&mut header, published, subject, original, domain, &extra);
         let size = header.len() + packet.payload.len();
         own.in_bytes += size as i64;
         let max = self.client.max_payload();
@@ -799,7 +805,7 @@ impl Connection {
         let reply = self.reply(io, RELEASING, id.get());
         let account = self.client.account().clone();
         let subject = session.hash.release_subject();
-        let header = message::release_header(id.get());
+        let header = message::release_header(id.get(), self.domain());
         if !send(tools, io, &account, subject.as_bytes(), &reply, &header, b"") {
             self.cannot_store(io, "no responders available for request");
         }

@@ -111,8 +111,8 @@ pub enum Receiver {
     Live(Arc<Session>, Arc<Filter>),
     /// Messages with QoS 1 and 2 from the consumer with this hash.
     Consumer(Arc<Session>, Arc<Filter>, u64),
-    /// Stored PUBREL packets that the client has not acknowledged.
-    Releases(Arc<Session>),
+    /// Stored PUBREL packets that the client has not acknowledged, and the domain of its session.
+    Releases(Arc<Session>, Box<str>),
     /// JetStream's replies to clients that publish.
     Answers(Arc<Publishers>),
 }
@@ -243,7 +243,7 @@ impl MqttReceiver for Receiver {
         match self {
             Receiver::Live(session, _)
             | Receiver::Consumer(session, ..)
-            | Receiver::Releases(session) => Some(&session.client),
+            | Receiver::Releases(session, _) => Some(&session.client),
             Receiver::Answers(_) => None,
         }
     }
@@ -274,8 +274,13 @@ impl MqttReceiver for Receiver {
                 let from = Consumed { session, filter, consumer: *consumer, group: sub.queue() };
                 from.serve(fanout, stager, account, origin, message, share)
             }
-            Receiver::Releases(session) => {
-                let Some(id) = PacketId::new(message::released(parts(message).0)) else {
+            Receiver::Releases(session, domain) => {
+                let header = parts(message).0;
+                if message::is_of_another_domain(header, domain) {
+                    // A session with this client id in that domain has the same deliver subject.
+                    return false;
+                }
+                let Some(id) = PacketId::new(message::released(header)) else {
                     return true;
                 };
                 session.deliveries().release(id, message.reply);

@@ -68,6 +68,8 @@ pub struct Names {
     pub replies: String,
     /// The prefix of API subjects.
     pub api: String,
+    /// The domain that the sessions are stored in, or empty.
+    pub domain: String,
 }
 
 /// The MQTT port's settings and the handle to the `mqtt` thread.
@@ -211,7 +213,8 @@ impl MqttService {
                 Some(domain) => format!("$JS.{domain}.API."),
                 None => "$JS.API.".to_owned(),
             };
-            Arc::new(Names { replies: format!("$MQTT.JSA.{}.", self.server_hash), api })
+            let replies = format!("$MQTT.JSA.{}.", self.server_hash);
+            Arc::new(Names { replies, api, domain: session_domain(options, &account.name) })
         };
         names.entry(account.id).or_insert_with(make).clone()
     }
@@ -234,6 +237,12 @@ fn domain(o: &Options, account: &str) -> Option<String> {
     let own = o.default_js_domain.get(account).filter(|domain| !domain.is_empty());
     let domain = own.unwrap_or(&o.mqtt.js_domain);
     (!domain.is_empty()).then(|| domain.clone())
+}
+
+/// The domain that an account's sessions are in, configured or this server's own; empty for none.
+fn session_domain(o: &Options, account: &str) -> String {
+    let own = (!o.default_js_domain.contains_key(account)).then(|| o.jetstream.domain.clone());
+    domain(o, account).or(own).unwrap_or_default()
 }
 
 /// The replicas of the streams that hold sessions: as configured, else one for each server of the cluster, three
@@ -414,12 +423,10 @@ impl Driver {
         let subscription = Subscription::new(subject.as_bytes(), None, b"mqtt", to);
         account.subscribe(&Arc::new(subscription)).ok()?;
         let domain = domain(&options, &account.name);
-        let explicit = options.default_js_domain.contains_key(&account.name);
-        let session_domain = match &domain {
-            Some(domain) => format!("{domain}."),
-            None if explicit || options.jetstream.domain.is_empty() => String::new(),
-            None => format!("{}.", options.jetstream.domain),
-        };
+        let mut session_domain = session_domain(&options, &account.name);
+        if !session_domain.is_empty() {
+            session_domain.push('.');
+        }
         let replicas = options.mqtt.stream_replicas;
         let settings = Settings {
             account: account.name.clone(),

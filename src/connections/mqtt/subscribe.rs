@@ -446,7 +446,10 @@ impl Connection {
         }
         if filter.qos() == QoS::ExactlyOnce && !self.has_releases {
             let subject = session.hash.release_delivery();
-            let to = Destination::Mqtt(Box::new(Receiver::Releases(session.clone())));
+            let to = Destination::Mqtt(Box::new(Receiver::Releases(
+                session.clone(),
+                self.domain().into(),
+            )));
             self.has_releases = self.add_own(&subject, None, to);
         }
         for Consumer { name, delivery } in consumers {

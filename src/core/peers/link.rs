@@ -2,6 +2,7 @@
 
 use super::compression::Level;
 use super::filter::Filter;
+use super::mqtt;
 use crate::base::tls::TlsState;
 use crate::core::account::Account;
 use crate::core::auth::delivery_filter;
@@ -9,6 +10,7 @@ use crate::core::delivery::OwnedMessage;
 use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
 use crate::core::peers::{ClientShared, LinkLimits, LinkLog};
 use cluster::links::forwarding::Side;
+use cluster::links::leafnodes::rules::mqtt_records;
 use eventloop::{Egress, Stager};
 use parking_lot::Mutex;
 use parser::headers;
@@ -187,6 +189,19 @@ impl Link {
         !self.hub && !self.shown.accepted
     }
 
+    /// Whether this stores QoS 2 state of an MQTT session whose record may not cross this leafnode connection.
+    /// Its subject names no domain: the other side would store it too, and use it for its own client of that id.
+    fn keeps_session_state(&self, message: &Message<'_>) -> bool {
+        let prefixes = [mqtt::STAGED_PREFIX, mqtt::RELEASE_PREFIX];
+        if !prefixes.iter().any(|prefix| message.routed_by().starts_with(prefix.as_bytes())) {
+            return false;
+        }
+        let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
+        let domain =
+            String::from_utf8_lossy(headers::get(header, mqtt::DOMAIN).unwrap_or_default());
+        !self.filter.sends(&[], mqtt_records(&domain).as_bytes(), None)
+    }
+
     /// A request whose `Nats-Request-Info` names a local account, with the name that
     /// the account has on the hub; nothing for other messages.
     fn with_remote_account(
@@ -235,13 +250,16 @@ impl Link {
         {
             return None;
         }
-        if self.kind == Kind::Leaf
-            && message.header_len > 0
-            && let Some(renamed) = self.with_remote_account(account, message)
-        {
-            let message = Message { far_reply: message.far_reply, ..renamed.instead_of(message) };
-            return self
-                .stage(stager, account, origin, &message, queues, &mut || renamed.payload());
+        if self.kind == Kind::Leaf && message.header_len > 0 {
+            if self.keeps_session_state(message) {
+                return None;
+            }
+            if let Some(renamed) = self.with_remote_account(account, message) {
+                let message =
+                    Message { far_reply: message.far_reply, ..renamed.instead_of(message) };
+                return self
+                    .stage(stager, account, origin, &message, queues, &mut || renamed.payload());
+            }
         }
         self.stage(stager, account, origin, message, queues, share)
     }

@@ -41,6 +41,15 @@ pub const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
 /// Before the subject of a message in the stream `$MQTT_msgs`.
 pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
 
+/// Before the client id in the subject of a QoS 2 message that is staged until its PUBREL.
+pub const STAGED_PREFIX: &str = "$MQTT.qos2.in.";
+
+/// Before the hash of the client id in the subject of a PUBREL that is stored until its PUBCOMP.
+pub const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
+
+/// The header of a staged message or a stored PUBREL that names the JetStream domain of its session, if that has one.
+pub const DOMAIN: &[u8] = b"Nmqtt-Domain";
+
 /// How a client has published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {

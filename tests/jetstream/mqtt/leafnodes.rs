@@ -332,3 +332,51 @@ fn a_server_that_learns_of_a_takeover_late_drops_the_will() {
     old.expect_end();
     assert_eq!(retained(&edge), [("state".to_owned(), "online".to_owned())]);
 }
+
+/// The streams of both sides stored a QoS 2 message until its PUBREL, and only one removed it. The
+/// other side then released it in place of the next message with that client id and packet id.
+/// Subscribers with one id got each other's PUBRELs.
+#[test]
+fn the_state_of_qos_2_stays_in_the_domain_of_its_session() {
+    let jetstream = |domain| format!("jetstream {{ {domain} store_dir: store }}");
+    for (of_hub, of_edge) in
+        [("", "domain: edge,"), ("domain: hub,", "domain: edge,"), ("domain: hub,", "")]
+    {
+        let hub = hub("", &jetstream(of_hub));
+        let edge = Server::start(&edge_config(hub.1, "", "", &jetstream(of_edge)));
+        let servers = [&hub.0, &edge];
+        let mut publishers = servers.map(|server| Device::connect(server, &Hello::new("same")));
+        for server in servers {
+            server.wait_for_monitor("/leafz?subs=1", |leafz| {
+                leafz.to_string().contains("$MQTT.msgs.>")
+            });
+        }
+        // The PUBRELs of a hub without a domain look like those that a Go server has stored.
+        let ids = ["reader", if of_hub.is_empty() { "other" } else { "reader" }];
+        let mut readers = [0, 1].map(|n| Device::connect(servers[n], &Hello::clean(ids[n])));
+        readers.iter_mut().for_each(|reader| assert_eq!(reader.subscribe(&[("t", 2)]), [2]));
+        for (from, payload) in [(0, "first"), (1, "second"), (1, "third"), (0, "fourth")] {
+            publishers[from].publish("t", 2, false, payload);
+            for reader in &mut readers {
+                assert_eq!(reader.receive().brief(), ("t", payload, 2), "{of_hub}{of_edge}");
+            }
+        }
+    }
+}
+
+#[test]
+fn qos_2_crosses_to_the_domain_that_stores_the_sessions() {
+    let own = "jetstream { domain: edge, store_dir: store }";
+    for (of_hub, mqtt, others) in [
+        (HUB, "js_domain: hub", ""),
+        (HUB, "js_domain: hub", own),
+        ("jetstream { store_dir: store }", "", "default_js_domain: { \"$G\": \"\" }"),
+    ] {
+        let hub = hub("", of_hub);
+        let edge = edge(&hub, "", mqtt, others);
+        let mut reader = Device::connect(&edge, &Hello::clean("reader"));
+        assert_eq!(reader.subscribe(&[("t", 2)]), [2]);
+        Device::connect(&edge, &Hello::clean("publisher")).publish("t", 2, false, "x");
+        assert_eq!(reader.receive().brief(), ("t", "x", 2));
+    }
+}

@@ -73,6 +73,13 @@ pub fn is_mqtt(subject: &[u8]) -> bool {
     routed_reply(subject).map_or(subject, |way| way.subject).starts_with(b"$MQTT.")
 }
 
+/// The subject filter of the records of MQTT sessions that are stored in a domain, which may be empty.
+#[must_use]
+pub fn mqtt_records(domain: &str) -> String {
+    let dot = if domain.is_empty() { "" } else { "." };
+    format!("$MQTT.sess.{domain}{dot}*")
+}
+
 impl Subjects {
     /// The subject of the topic, if this is the subject of a stored or retained MQTT message and the
     /// lists apply to those.
@@ -221,14 +228,14 @@ impl Rules {
     }
 
     /// Keeps the MQTT sessions of a side that stores them itself away from the other side's streams,
-    /// which listen on the same subjects and would reply too. A side with a domain may also store the
-    /// sessions of the other one, so it only keeps its records from leaving.
-    pub fn separate_mqtt_sessions(&mut self, own_domain: &str) {
-        if own_domain.is_empty() {
+    /// which listen on the same subjects and would reply too. A side that has a domain or accepts the
+    /// connection may also store the sessions of the other one, so it only keeps its records from leaving.
+    pub fn separate_mqtt_sessions(&mut self, own_domain: &str, dials: bool) {
+        if own_domain.is_empty() && dials {
             self.out.deny(MQTT_SESSIONS);
             self.taken.deny(MQTT_SESSIONS);
         } else {
-            self.out.deny([format!("$MQTT.sess.{own_domain}.*").as_str()]);
+            self.out.deny([mqtt_records(own_domain).as_str()]);
         }
     }
 

@@ -509,8 +509,8 @@ impl Leaf {
         let options = self.link_state.server.options();
         let own = &options.jetstream.domain;
         let is_separate = if own.is_empty() {
-            // Only the side that dials knows whether it uses or extends the other side's JetStream.
-            self.dialed.is_some()
+            // Without any domain, only the side that dials knows whether it uses or extends the other's JetStream.
+            (self.dialed.is_some() || !domain.is_empty())
                 && options.mqtt.js_domain.is_empty()
                 && !options.default_js_domain.contains_key(&account.name)
                 && !(domain.is_empty() && options.may_extend_domain())
@@ -533,7 +533,7 @@ impl Leaf {
         let Bound { account, mut rules, hub, .. } = bound;
         self.join_or_separate_jetstream(&mut rules, &account, domain);
         if self.has_own_mqtt_sessions(&account, domain) {
-            rules.separate_mqtt_sessions(&server.options().jetstream.domain);
+            rules.separate_mqtt_sessions(&server.options().jetstream.domain, self.dialed.is_some());
         }
         let hub_accounts = self.dialed.is_some().then(|| server.links.hub_accounts.clone());
         if let Some(names) = &hub_accounts {
