@@ -95,7 +95,7 @@ fn none_or_clamp(limit: i64) -> i64 {
 }
 
 /// The account's JetStream limits, untiered or by tier; `None` if it may not use JetStream.
-fn jetstream_limits(claims: &AccountClaims) -> Option<Tiers> {
+pub(super) fn jetstream_limits(claims: &AccountClaims) -> Option<Tiers> {
     let limits = &claims.account.limits;
     let all: Tiers = if limits.tiers.is_empty() {
         [(UNTIERED.to_owned(), tier(&limits.jetstream))].into()

@@ -365,9 +365,8 @@ impl AccountLoader {
     fn expire_directory(&mut self, now: i64, instant: Instant) {
         let Some(directory) = self.resolver.directory() else { return };
         let check = u64::try_from(directory.check_interval()).unwrap_or(1);
-        let gone = directory.expire(now);
+        directory.expire(now);
         self.next_check = Some(instant + Duration::from_secs(check));
-        let _ = gone;
     }
 
     // ---- orders ----

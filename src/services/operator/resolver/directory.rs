@@ -9,8 +9,9 @@
 //! users out after the next start.
 
 use crate::base::config::options::operator::{DeleteMode, DirectoryResolver};
-use crate::base::jwt::{Base, decode_generic};
+use crate::base::jwt::{Base, decode_account, decode_generic};
 use crate::base::nkey::{self, KeyType};
+use crate::services::operator::claims::jetstream_limits;
 use jetstream::disk::{Durability, RealDisk, SharedDisk};
 use parser::compat::quote::quote;
 use sha2::{Digest, Sha256};
@@ -293,13 +294,21 @@ impl Directory {
         }
     }
 
-    /// Removes expired entries and returns their accounts.
+    fn may_have_streams(&self, account: &str) -> bool {
+        let claims = self.read(account).and_then(|token| decode_account(&token).ok());
+        claims.is_some_and(|claims| jetstream_limits(&claims).is_some())
+    }
+
+    /// Removes expired entries and returns their accounts. A full directory keeps the file of an account with
+    /// JetStream: after a restart, only that tells its streams from those of an account that cannot be looked up.
     pub fn expire(&mut self, now: i64) -> Vec<String> {
         let over = self.entries.iter().filter(|(_, entry)| entry.until <= now);
         let over: Vec<String> = over.map(|(account, _)| account.clone()).collect();
         for account in &over {
-            // What cannot be removed is tried again at the next start.
-            let _ = self.remove(account, DeleteMode::Hard);
+            if self.evicts || !self.may_have_streams(account) {
+                // What cannot be removed is tried again at the next start.
+                let _ = self.remove(account, DeleteMode::Hard);
+            }
             self.entries.remove(account);
         }
         over

@@ -150,6 +150,23 @@ fn a_full_directory_takes_more_when_something_has_ended() {
     assert_eq!(files(dir.path()), sorted(&[&one, &three]));
 }
 
+/// Without the file, `/healthz` of a cluster failed for the account's streams after the next restart.
+#[test]
+fn a_full_directory_keeps_the_file_of_an_expired_account_with_jetstream() {
+    for is_cache in [false, true] {
+        let (dir, account) = (tempfile::tempdir().unwrap(), Subject::new());
+        let mut claims = AccountClaims::new(&account.id);
+        (claims.base.expires, claims.account.limits.jetstream.disk_storage) = (NOW + 1, -1);
+        let token = claims.encode(&OPERATOR, NOW).unwrap();
+        let mut before = directory(dir.path(), is_cache, |_| {});
+        before.save(&account.id, &token, NOW).unwrap();
+        assert_eq!(before.expire(NOW + 2), std::slice::from_ref(&account.id));
+        assert_eq!(before.hash(), [0; 32], "other servers are not offered it");
+        let found = directory(dir.path(), is_cache, |_| {}).load(&account.id, NOW + 3);
+        assert_eq!(found, (!is_cache).then_some(token));
+    }
+}
+
 #[test]
 fn claims_end_when_the_latest_of_them_say() {
     let dir = tempfile::tempdir().unwrap();
