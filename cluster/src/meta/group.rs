@@ -4,6 +4,7 @@ use super::Malformed;
 use super::json::{Fields, Object, Unknown};
 use crate::raft::types::PeerId;
 use jetstream::config::{Placement, RetentionPolicy, StorageType};
+use jetstream::util::time::DateTime;
 
 /// The RAFT group of a stream or consumer, also of one with a single copy.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -48,6 +49,8 @@ pub struct Desired {
     pub removed: Vec<PeerId>,
     /// The state before the first of several consecutive changes.
     pub origin: Option<Origin>,
+    /// When the meta leader proposed this target; `None` until then. Only infos use it.
+    pub created: Option<DateTime>,
     pub(crate) unknown: Unknown,
 }
 
@@ -196,6 +199,7 @@ impl Desired {
                 Some(json) => Some(Origin::decode(json)?),
                 None => None,
             },
+            created: fields.take("created")?,
             unknown: fields.rest(),
         })
     }
@@ -214,7 +218,7 @@ impl Desired {
         if let Some(origin) = &self.origin {
             object.raw("origin", &origin.encode());
         }
-        object.rest(&self.unknown).end()
+        object.unless_default("created", &self.created).rest(&self.unknown).end()
     }
 }
 

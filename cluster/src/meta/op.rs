@@ -2,6 +2,7 @@
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, StreamAssignment};
+use jetstream::util::time::DateTime;
 use std::io::Read;
 
 /// The longest assignment that is unpacked, in bytes.
@@ -38,6 +39,18 @@ pub(super) fn decompress(stream: &[u8]) -> Result<Vec<u8>, Malformed> {
 }
 
 impl Op {
+    /// Records the time of a desired state that is proposed for the first time.
+    pub fn date_desired_state(&mut self, now: DateTime) {
+        let group = match self {
+            Op::AssignStream(stream) | Op::UpdateStream(stream) => &mut stream.group,
+            Op::AssignConsumer(consumer) => &mut consumer.group,
+            Op::RemoveStream(_) | Op::RemoveConsumer(_) => return,
+        };
+        if let Some(desired) = &mut group.desired {
+            desired.created.get_or_insert(now);
+        }
+    }
+
     /// Decodes a log entry.
     ///
     /// # Errors

@@ -208,6 +208,7 @@ impl Planner<'_> {
         }
         let mut desired = before.unwrap_or_default();
         desired.id = self.random.id();
+        desired.created = None;
         desired.scale_down = false;
         desired.preferred = if let [only] = group.peers[..] { Some(only) } else { None };
         desired.removed.retain(|peer| !peers.contains(peer));

@@ -4,7 +4,7 @@ use crate::api::error::ApiError;
 use crate::config::{Placement, RetentionPolicy, StreamConfig};
 use crate::gojson;
 use crate::types::StreamState;
-use crate::util::time::Timestamp;
+use crate::util::time::{DateTime, Timestamp};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -185,6 +185,9 @@ pub struct ClusterInfo {
 /// The peers that an asset is on its way to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DesiredInfo {
+    /// When the meta leader recorded the change; unknown while there is only a `status`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<DateTime>,
     /// Their cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,

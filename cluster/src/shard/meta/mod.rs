@@ -192,8 +192,9 @@ impl ClusterState {
     }
 
     /// Proposes changes that are applied in this order.
-    pub(super) fn propose_ops(&mut self, ops: Vec<Op>, cx: &mut ClusterContext<'_>) {
+    pub(super) fn propose_ops(&mut self, mut ops: Vec<Op>, cx: &mut ClusterContext<'_>) {
         let (Some(term), id) = (self.meta.leads, self.meta.id) else { return };
+        ops.iter_mut().for_each(|op| op.date_desired_state(cx.now.to_date_time()));
         let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
         let before = last(&self.groups);
         let encoded = match ops.iter().map(|op| op.encode_checked().map(Bytes::from)).collect() {

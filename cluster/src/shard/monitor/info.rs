@@ -148,6 +148,7 @@ impl ClusterState {
         };
         let peers = desired.peers.iter().filter(|_| !desired.scale_down);
         Some(DesiredInfo {
+            created: desired.created,
             name: desired.cluster.clone(),
             replicas: peers.map(|peer| self.peer_info(*peer)).collect(),
             origin: desired.origin.as_ref().map(|origin| DesiredOrigin {
