@@ -203,9 +203,12 @@ fn services_of_other_accounts_answer_across_gateways_once() {
 #[test]
 fn an_account_gets_messages_once_it_exists_and_has_interest() {
     run(r#"start B gateway=B accounts=X {debug: true}
-        start A gateway=A:B accounts=X,Y
+        start A gateway=A:B accounts=X,Y {debug: true}
         gateways A,B=1/1
         log B Gateway "A": switching account "X" to Interest-Only mode complete
+        # Once for the connection that it has accepted, and once for the other.
+        count A 2..2 Gateway "B": switching account "X" to Interest-Only mode complete
+        count A 4..4 Gateway "B": switching account "X" to Interest-Only mode
         sub x B/x foo
         sub x - bar baz
         interest A bar 1

@@ -260,10 +260,13 @@ fn a_websocket_remote_reports_every_failed_upgrade() {
     run("start H hub websocket
         start L remote=wss://H{tls { %ca }}
         ours L log L TLS leafnode handshake error
+        log L Error soliciting websocket connection
         listen P
         start L remote=ws://P
         each 1..3: accept x P; x~ GET; x: nonsense~~; \
-            count L %_.. Error soliciting websocket connection");
+            count L %_.. Error soliciting websocket connection
+        # The actor's next connection closes the one that it had, here without a reply.
+        each 4..6: accept x P; x~ GET; open x H.client; count L %_.. Error soliciting websocket connection");
 }
 
 #[test]

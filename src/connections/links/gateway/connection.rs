@@ -318,6 +318,12 @@ impl Gateway {
             let text = format!("Account absent from receive-all-subscriptions-{phase} command");
             return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation);
         }
+        let ending = if command == ALL_INTEREST_ENDS { " complete" } else { "" };
+        let text = format_args!(
+            "Gateway {name:?}: switching account {:?} to Interest-Only mode{ending}",
+            String::from_utf8_lossy(&account)
+        );
+        self.link_state.log(Level::Debug, text);
         if let Some(link) = &self.link_state.link {
             link.filter.with_refusals(|all| all.switch(&account));
         }

@@ -845,6 +845,15 @@ impl Leaf {
         io.hand_over_now();
         let reason = self.link_state.ended(cause);
         if self.websocket.is_some() {
+            // A reply that is no upgrade has been logged as the layer's error.
+            if self.dialed.is_some()
+                && self.info.is_none()
+                && !matches!(cause, Cause::Layer(_))
+                && !server.is_shutting_down()
+            {
+                let text = format_args!("Error soliciting websocket connection: {}", reason.text());
+                self.link_state.log(Level::Error, text);
+            }
             io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
         }
         server.leafnode_closed(&self.shared, reason, subscriptions);
