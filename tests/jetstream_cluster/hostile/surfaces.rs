@@ -206,7 +206,7 @@ fn requests() -> Vec<Surface> {
             example,
         )
     };
-    let shaped: [(&str, &str, &Object); 19] = [
+    let shaped: [(&str, &str, &Object); 20] = [
         ("names", "STREAM.NAMES", &STREAM_NAMES_REQUEST),
         ("list", "STREAM.LIST", &STREAM_LIST_REQUEST),
         ("info", "STREAM.INFO.S", &STREAM_INFO_REQUEST),
@@ -222,6 +222,7 @@ fn requests() -> Vec<Surface> {
         ("consumer-stepdown", "CONSUMER.LEADER.STEPDOWN.S.c", &STEPDOWN_REQUEST),
         ("remove-peer", "STREAM.PEER.REMOVE.S", &STREAM_PEER_REQUEST),
         ("evacuate", "STREAM.PEER.EVACUATE.S", &STREAM_PEER_REQUEST),
+        ("consumer-remove-peer", "CONSUMER.PEER.REMOVE.S.c", &STREAM_PEER_REQUEST),
         ("consumer-evacuate", "CONSUMER.PEER.EVACUATE.S.c", &STREAM_PEER_REQUEST),
         ("remove-server", "SERVER.REMOVE", &SERVER_PEER_REQUEST),
         ("move", "ACCOUNT.STREAM.MOVE.V.KEPT", &STREAM_MOVE_REQUEST),
