@@ -91,6 +91,26 @@ fn rules(kind: LinkKind) -> Rules {
 }
 
 #[test]
+fn a_message_from_a_leaf_cluster_names_its_account_unless_the_route_is_for_one() {
+    for (one_account, account) in [(true, ""), (false, "A")] {
+        for (words, reply, queues) in [
+            ("", "", "[]"),
+            ("re", "re", "[]"),
+            ("+ re q1 q2", "re", r#"["q1", "q2"]"#),
+            ("| q1 q2", "", r#"["q1", "q2"]"#),
+        ] {
+            let line = format!("LMSG ln1 {account} foo {words} 12 14\r\nNATS/1.0\r\n\r\nok\r\n");
+            let expected = format!(
+                "LMSG origin=ln1 account={account} subject=foo reply={reply} queues={queues} \
+                 header=12 [NATS/1.0\\r\\n\\r\\nok]"
+            );
+            let rules = Rules { one_account, ..rules(LinkKind::Route) };
+            assert_eq!(run(line.as_bytes(), &rules), (vec![expected], None), "{line}");
+        }
+    }
+}
+
+#[test]
 fn lines_of_a_route_are_read_by_the_table() {
     let table = [
         ("RS+ $G foo\r\n", "RS+ origin= account=$G subject=foo queue=None weight=1"),

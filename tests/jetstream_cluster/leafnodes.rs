@@ -307,5 +307,15 @@ fn sources_resume_when_the_server_between_two_domains_is_back() {
         publish();
         relay.launch(0);
         edge.client(0).wait_for_messages("COPY", 20);
+        // This outage lasts until the source has given up its consumer.
+        relay.stop(0);
+        publish();
+        edge.client(0).api_until("STREAM.INFO.COPY", |info| {
+            info["sources"][0]["active"]
+                .as_i64()
+                .is_some_and(|ago| !(0..4_000_000_000).contains(&ago))
+        });
+        relay.launch(0);
+        edge.client(0).wait_for_messages("COPY", 30);
     });
 }

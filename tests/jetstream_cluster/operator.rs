@@ -5,9 +5,7 @@ use crate::super_cluster::outages::assert_interest_only_after_reconnects;
 use crate::super_cluster::{durable, in_region, plan, try_create, wait_until_in};
 use nats_server::base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader, Write};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use support::realm::{Realm, Tenant, now};
 
 fn limits(bytes: i64, streams: i64, consumers: i64) -> JetStreamLimits {
@@ -243,30 +241,10 @@ fn a_client_of_a_server_without_jetstream_moves_streams_that_fill_its_limits() {
     assert_interest_only_after_reconnects(&cluster, &[&tenant.id()]);
 }
 
-/// Serves the claims of these accounts over HTTP. Returns the URL and the count of requests.
-fn serve_claims(realm: &Realm, tenants: [&Tenant; 2]) -> (String, Arc<AtomicUsize>) {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}/", listener.local_addr().expect("an address"));
-    let tokens = tenants.map(|tenant| (tenant.id(), realm.token(tenant)));
-    let requests = Arc::new(AtomicUsize::new(0));
-    let count = requests.clone();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let request: String = lines.take_while(|line| !line.is_empty()).collect();
-            let body = tokens.iter().find(|(id, _)| request.contains(id)).map_or("ok", |it| &it.1);
-            count.fetch_add(1, Ordering::Relaxed);
-            let _ =
-                write!(stream, "HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        }
-    });
-    (url, requests)
-}
-
 #[test]
 fn a_cluster_without_jetstream_uses_the_other_also_after_new_claims_of_the_system_account() {
     let (mut realm, tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));
-    let (url, fetches) = serve_claims(&realm, [&realm.system, &tenant]);
+    let (url, fetches) = realm.serve_claims(&[&tenant]);
     let mut cluster = plan(&[3, 3], Layout::of(0).signed(&realm, &tenant));
     cluster.layout.accounts =
         format!("{}resolver: URL(\"{url}\")", realm.head().replace("debug: true", ""));

@@ -307,3 +307,18 @@ fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
         pub A/x a.secret => auditor far"#,
     );
 }
+
+/// The one attempt that a discovered cluster gets must not use up the dial that its successor has caused.
+#[test]
+fn a_cluster_that_returns_while_its_old_address_is_dialed_is_dialed_at_the_new_one() {
+    run(r#"listen P
+        start B gateway=B
+        start A gateway=A:B{advertise: "<P.gateway>"}
+        accept x P
+        kill A
+        start A2 gateway=A:B
+        gateways A2=1 B=0/1
+        # The dial fails only now.
+        open x B.client
+        gateways A2,B=1/1"#);
+}

@@ -152,6 +152,13 @@ fn each_subject_and_queue_group_is_announced_once_also_after_a_reconnect() {
         g< RS+ $G job q 1
         g< RS+ $G job r 1
         g< RS+ $G job s 1
+        client a A
+        a> SUB new.* q 1
+        g< RS+ $G new.* q 1
+        g> RMSG $G new.one | q 2|ok
+        a< MSG new.one 1 2|ok
+        a> UNSUB 1
+        g< RS- $G new.* q
         g="#);
 }
 

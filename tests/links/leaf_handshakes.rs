@@ -384,3 +384,28 @@ fn a_hub_that_dials_passes_on_interest_of_routes_and_gateways() {
         pub L foo => a
         pub L bar => b");
 }
+
+#[test]
+fn a_connection_that_never_logs_in_leaves_nothing_behind() {
+    run("start H hub
+        open x H.leaf
+        x? server_id
+        sockets H 1
+        start L remote=H
+        leafs H=1
+        open x L.client
+        sockets H 1
+        kill L
+        sockets H 0");
+}
+
+/// The port is fixed, so the address is one of the loopback network that a reserved port makes unique.
+#[test]
+fn a_remote_without_a_port_is_dialed_at_the_default_one() {
+    let [high, low] = support::reserved_address().port().to_be_bytes();
+    run(&format!(
+        r#"start H {{leafnodes {{ listen: "127.1.{high}.{low}:7422" }}}}
+        start L {{leafnodes {{ remotes: [{{ url: "leafnode://127.1.{high}.{low}" }}] }}}}
+        leafs H,L=1"#
+    ));
+}

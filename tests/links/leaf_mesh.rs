@@ -230,7 +230,10 @@ fn a_loop_is_refused_and_a_reconnect_is_none() {
         start B hub remote=A
         leafs A=1
         start C remote=A remote=B
-        log A,B,C Loop detected for leafnode account="$G""#);
+        log C Loop detected for leafnode account="$G"
+        leafs C=0 A,B=1
+        start C remote=B
+        leafs A,C=1 B=2"#);
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
         start B hub
         start A gateway=A remote=B{hub: true} %system

@@ -1,6 +1,7 @@
 //! Queue groups with members behind leafnodes.
 
-use crate::topology::{for_each, run};
+use crate::topology::{Topology, for_each, run};
+use support::{Wire, wait_until};
 
 #[test]
 fn the_nearest_member_gets_a_message_whoever_else_subscribes() {
@@ -162,9 +163,12 @@ fn a_mapped_service_in_a_leaf_cluster_gets_a_request_once() {
 
 #[test]
 fn a_leaf_cluster_shares_work_between_two_clusters_by_weight() {
-    for_each(
-        &["p | q |", "x | x | remote=x@B3{deny_exports: [job, done], deny_imports: done}"],
-        "let words hub accounts=SYS accounts=P,Q{exports: [{ stream: job }], \
+    for (of_a, of_b, third) in
+        [("p", "q", ""), ("x", "x", "remote=x@B3{deny_exports: [job, done], deny_imports: done}")]
+    {
+        let mut topology = Topology::default();
+        topology.set("1", of_a).set("2", of_b).set("3", third).run(
+            "let words hub accounts=SYS accounts=P,Q{exports: [{ stream: job }], \
             imports: [{ stream: { account: X, subject: done } }]} \
             account=X{exports: [{ stream: done }], \
             imports: [{ stream: { account: P, subject: job } }, { stream: { account: Q, \
@@ -181,8 +185,42 @@ fn a_leaf_cluster_shares_work_between_two_clusters_by_weight() {
         each 1..33: unsub a; pub L1 job => a|b
         pub L1 job => a+b@72
         each 1..3: sub r%_ L%_ done q *3
-        pub A1,B2/x done => r1|r2|r3",
-    );
+        pub A1,B2/x done => r1|r2|r3
+        close a,b",
+        );
+        assert_members_leave_without_a_loss(&mut topology, [("A2", of_a), ("B3", of_b)]);
+    }
+}
+
+/// Twenty members join at each place, and all but one of the first leave while `L1` publishes.
+fn assert_members_leave_without_a_loss(topology: &mut Topology, places: [(&str, &str); 2]) {
+    let mut members = places.map(|(server, user)| {
+        let mut wire = topology.server(server).client(&format!(r#""user":"{user}","pass":"p""#));
+        (1..=20).for_each(|sid| wire.send(format!("SUB job q {sid}\r\n")));
+        wire
+    });
+    let mut publisher = topology.server("L1").client("");
+    let take = |wire: &mut Wire, body| wire.sync().iter().filter(|line| *line == body).count();
+    let mut is_reached = [false; 2];
+    wait_until("interest of both places", || {
+        publisher.send("PUB job 5\r\nprobe\r\n");
+        (0..2).for_each(|n| is_reached[n] |= take(&mut members[n], "probe") > 0);
+        (is_reached == [true; 2]).then_some(())
+    });
+    let mut counts = [0; 2];
+    for n in 1..=200 {
+        publisher.send("PUB job 4\r\nwork\r\n".repeat(5));
+        if n < 20 {
+            members[0].send(format!("UNSUB {n}\r\n"));
+        }
+        publisher.sync();
+        counts[0] += take(&mut members[0], "work");
+    }
+    wait_until("all messages", || {
+        (0..2).for_each(|n| counts[n] += take(&mut members[n], "work"));
+        (counts[0] + counts[1] >= 1_000).then_some(())
+    });
+    assert!(counts[0] < counts[1] && counts[0] + counts[1] == 1_000, "{counts:?}");
 }
 
 #[test]

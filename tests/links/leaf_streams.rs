@@ -99,6 +99,17 @@ fn a_source_in_another_domain_ends_with_the_update_that_removes_it() {
 }
 
 #[test]
+fn servers_with_one_name_in_one_domain_both_report_it() {
+    run("let with name=SAME jetstream=hub account=X{jetstream: enabled} accounts=SYS
+        start H hub %with
+        start L remote=x@H{account: X} remote=sys@H{account: SYS} %with
+        leafs H,L=2
+        sub stats H/sys $SYS.SERVER.*.STATSZ
+        event stats server.id=<L.id> server.name=SAME server.domain=hub
+        request H/sys $SYS.REQ.SERVER.PING => *#2 *.server.name=SAME *.server.domain=hub");
+}
+
+#[test]
 fn a_leafnode_that_reconnects_leaves_the_sources_of_other_domains_alone() {
     let mut topology = Topology::default();
     topology.run(

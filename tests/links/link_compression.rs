@@ -173,3 +173,29 @@ fn masking_does_not_change_the_copy_that_a_route_gets() {
         size 102400
         pub L1 foo => h l"#);
 }
+
+#[test]
+fn the_dialing_side_of_a_route_follows_the_round_trip_time_and_reloaded_thresholds() {
+    run(
+        r#"let auto {ping_interval: "50ms", ping_max: 500} cluster=C:P{compression: { mode: s2_auto, \
+            rtt_thresholds:
+        let is see B /routez num_routes=4 routes.*.compression
+        start A cluster=C{compression: s2_fast}
+        line P A.route
+        start B %auto ["40ms", "20s"] }}
+        %is=s2_uncompressed
+        delay P 25
+        %is=s2_fast
+        reload B %auto ["10ms", "40ms", "20s"] }}
+        %is=s2_better
+        # Zeros at the end leave the levels behind them out.
+        reload B %auto ["20ms", "40ms", "0ms", "0ms"] }}
+        %is=s2_fast
+        reload B %auto ["0ms", "40ms", "0ms", "20s"] }}
+        %is=s2_best
+        delay P 0
+        %is=s2_fast
+        reload A cluster=C{compression: off}
+        %is=off"#,
+    );
+}

@@ -6,20 +6,23 @@ use rcgen::{DnType, SanType};
 use support::certificates::{Authority, with_must_staple, with_responder};
 use support::responder::{Known, Responder, Signer};
 
-/// Runs a script with `%good` and `%revoked` as members of `tls {}` blocks, and `%unstapled` for a good certificate
-/// that does not ask for a staple.
+/// Runs a script with `%good`, `%renewed` and `%revoked` as members of `tls {}` blocks, and `%unstapled` for a good
+/// certificate that does not ask for a staple.
 fn run_with_responder(variables: &[&str], script: &str) {
     let (authority, mut topology) = (Authority::new(), Topology::default());
     let responder = Responder::start(Signer { key: authority.key(), certificate: None });
-    for (name, known) in
-        [("good", Known::Good), ("revoked", Known::Revoked), ("unstapled", Known::Good)]
-    {
+    for (name, known) in [
+        ("good", Known::Good),
+        ("renewed", Known::Good),
+        ("revoked", Known::Revoked),
+        ("unstapled", Known::Good),
+    ] {
         let pair = authority.issue(|params| {
             params.distinguished_name.push(DnType::CommonName, name);
             params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
             params.extended_key_usages = vec![ServerAuth, ClientAuth];
             with_responder(params, &responder.url());
-            if name == "good" {
+            if matches!(name, "good" | "renewed") {
                 with_must_staple(params);
             }
         });
@@ -36,14 +39,14 @@ fn run_with_responder(variables: &[&str], script: &str) {
 #[test]
 fn a_server_that_staples_needs_a_good_status_of_its_peers() {
     for links in [
-        ["cluster=C", "cluster=C:A", "cluster=C:Z", "cluster=C"],
-        ["gateway=A", "gateway=B:A", "gateway=A:B/Z", "gateway=B"],
+        ["cluster=C", "cluster=C:A", "cluster=C:Z", "cluster=C", "Router"],
+        ["gateway=A", "gateway=B:A", "gateway=A:B/Z", "gateway=B", "Gateway"],
     ] {
         run_with_responder(
             &links,
             "start Z %4{tls { %unstapled }}
             start A %3{tls { %good }}
-            log A peer missing OCSP Staple
+            log A %5 peer missing OCSP Staple
             kill Z
             start A %1{tls { %good }}
             start B %2{tls { %revoked }}
@@ -59,6 +62,22 @@ fn a_server_that_staples_needs_a_good_status_of_its_peers() {
             pub B foo => s",
         );
     }
+}
+
+#[test]
+fn no_staple_is_missing_while_three_clusters_reload_and_reconnect() {
+    run_with_responder(
+        &[],
+        r#"each A B C: line P%_ %_.gateway; start %_ gateway=%_:A/PA{advertise: "<P%_.gateway>", tls { %good }}
+        gateways A,B,C=2/2
+        sub a A foo
+        sub b B bar
+        each renewed good renewed: cut PA; reload A gateway=A:A/PA{advertise: "<PA.gateway>", tls { %%_ }}; \
+            cut PB; reload B gateway=B:A/PA{advertise: "<PB.gateway>", tls { %%_ }}; \
+            cut PC; reload C gateway=C:A/PA{advertise: "<PC.gateway>", tls { %%_ }}; \
+            ask C foo => a; ask C bar => b; gateways A,B,C=2/2
+        nolog A,B,C Gateway peer missing OCSP Staple"#,
+    );
 }
 
 #[test]

@@ -395,25 +395,43 @@ fn cached_claims_expire_without_harm_to_their_account() {
 #[test]
 fn signed_accounts_are_pinned_and_unpinned_by_reloads() {
     let mut signed = Signed::new();
-    for name in ["X", "Y", "Z"] {
-        signed.account(name, &json!({}));
-    }
+    let tenants = ["X", "Y", "Z"].map(|name| signed.account(name, &json!({})));
+    let (url, _) = signed.realm.serve_claims(&tenants.each_ref());
+    signed.topology.set("url", format!("resolver: URL({url:?})"));
     signed.topology.set("unknown", Tenant::new("unknown").id()).run(
-        "start A B cluster=C:A{accounts: [%X]} {%trust %memory}
+        "start A B cluster=C:A{accounts: [%X]} {%trust %url}
         see A,B /routez num_routes=5 routes.*.account#2 routes.[account:%X]#1
         sub x B/%X_user foo
         sub y B/%Y_user foo
         pub A/%X_user foo => x
         pub A/%Y_user foo => y
-        reload A cluster=C:A{accounts: [%X, %Y]} {%trust %memory}
+        reload A cluster=C:A{accounts: [%X, %Y]} {%trust %url}
         see A,B /routez routes.*.account#3 routes.[account:%Y]#1
-        reload B cluster=C:A{accounts: [%X, %Y]} {%trust %memory}
+        reload B cluster=C:A{accounts: [%X, %Y]} {%trust %url}
         pub A/%Y_user foo => y
-        reload A B cluster=C:A{accounts: [%X, %Z]} {%trust %memory}
+        reload A B cluster=C:A{accounts: [%X, %Z]} {%trust %url}
         see A,B /routez routes.[account:%Y]#0 routes.[account:%Z]#1
         sub z B/%Z_user foo
         pub A/%Z_user foo => z
-        refuse A cluster=C:A{accounts: [%X, %unknown]} {%trust %memory} => %unknown",
+        refuse A cluster=C:A{accounts: [%X, %unknown]} {%trust %url} => %unknown",
+    );
+}
+
+#[test]
+fn a_remote_whose_local_account_is_missing_is_dialed_until_that_is_there() {
+    let mut signed = Signed::new();
+    signed.account("X", &json!({}));
+    signed.topology.run(
+        r#"let remote remote=H{account: %X}
+        start H hub
+        start L %remote {%trust %memory}
+        leafs H,L=1
+        start L %remote {%trust resolver: MEMORY, %preload}
+        count L 2.. Unable to lookup account
+        leafs L=0
+        reload L %remote {%trust %memory}
+        sub s H foo
+        pub L/%X_user foo => s"#,
     );
 }
 

@@ -1,7 +1,9 @@
 //! Pings, deadlines and slow peers on all kinds of links.
 
 use crate::topology::{Topology, for_each, run};
-use support::Wire;
+use std::io::Read;
+use std::net::TcpListener;
+use support::{Server, Wire};
 
 /// The block of each kind of link, the port's name, and what a peer says to be let in.
 const KINDS: [(&str, &str, &str); 3] = [
@@ -105,6 +107,74 @@ fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
             see A /varz slow_consumer_stats.{counter}=1 slow_consumer_stats.clients=0 slow_consumers=1"
         ));
     }
+}
+
+/// Starts `A` with these members of its `gateway` block, and plays another cluster. Returns the connection that `A` has
+/// dialed, and the one that it has accepted.
+fn play_gateway(topology: &mut Topology, members: &str) -> (Wire, Wire) {
+    const HELLO: &str = "INFO {\"gateway\":\"Y\",\"server_id\":\"G\"}\r\n";
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    listener.set_nonblocking(true).expect("non-blocking");
+    topology.set("peer", listener.local_addr().expect("an address").to_string()).run(&format!(
+        r#"start A {{write_deadline: "1h", max_control_line: 64KB, no_fast_producer_stall: true, \
+            gateway {{ name: X, listen: "<A.gateway>", {members}, \
+            gateways: [{{ name: Y, url: "nats://%peer" }}] }} }}"#
+    ));
+    let mut outbound = Wire::over(support::wait_until("a dial", || listener.accept().ok()).0);
+    outbound.send(HELLO);
+    let mut inbound = Wire::open(topology.address("A.gateway"));
+    inbound.send(format!("CONNECT {{\"gateway\":\"Y\"}}\r\n{HELLO}"));
+    topology.run("gateways A=1/1");
+    (outbound, inbound)
+}
+
+/// The peer reads none of the refusals of its unknown accounts.
+#[test]
+fn an_accepted_gateway_connection_is_closed_at_the_write_deadline_of_its_block() {
+    let mut topology = Topology::default();
+    let (_outbound, mut inbound) = play_gateway(&mut topology, "write_deadline: \"100ms\"");
+    let name = "x".repeat(60_000);
+    (0..400).all(|n| inbound.try_send(format!("RMSG {n}{name} foo 0\r\n\r\n")));
+    topology.run("log A Gateway connection closed: Slow Consumer (Write Deadline)");
+}
+
+/// The peer makes progress before the first deadline and none after it, so only `close` gives up at the first.
+#[test]
+fn a_gateway_that_makes_progress_gets_another_deadline_unless_its_policy_is_close() {
+    let check = |policy: &str, later_deadlines: &str| {
+        let mut topology = Topology::default();
+        let members = format!("write_deadline: \"5s\", write_timeout: {policy}");
+        let (mut outbound, _inbound) = play_gateway(&mut topology, &members);
+        let mut publisher = topology.server("A").client("");
+        publisher.send(large_message().repeat(48));
+        outbound.stream.read_exact(&mut vec![0; 5_000_000]).expect("a part of the backlog");
+        topology.run(&format!(
+            "log A Slow Consumer Detected
+            log A Gateway connection closed: Slow Consumer (Write Deadline)
+            count A {later_deadlines} Slow Consumer State"
+        ));
+    };
+    std::thread::scope(|scope| {
+        for (policy, later_deadlines) in [("default", "1.."), ("retry", "1.."), ("close", "0..0")] {
+            scope.spawn(move || check(policy, later_deadlines));
+        }
+    });
+}
+
+#[test]
+fn gatewayz_answers_from_the_moment_that_monitoring_listens() {
+    let mut topology = Topology::default();
+    let [http, gateway] = ["A.http", "A.gateway"].map(|name| topology.address(name));
+    let config = format!(
+        "listen: \"127.0.0.1:-1\", http: \"{http}\", gateway {{ name: X, listen: \"{gateway}\" }}"
+    );
+    let server = Server::launch(Some(&config), &[]);
+    support::wait_until("monitoring", || std::net::TcpStream::connect(http).ok());
+    server.wait_for_monitor("/gatewayz", |gatewayz| {
+        let port = gatewayz["port"].as_u64().unwrap_or(0);
+        assert!([0, gateway.port().into()].contains(&port), "{gatewayz}");
+        port != 0
+    });
 }
 
 fn large_message() -> String {

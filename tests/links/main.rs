@@ -19,6 +19,7 @@ mod leaf_queues;
 mod leaf_streams;
 mod leaf_topologies;
 mod leaf_transports;
+mod leaf_websocket;
 mod leafnodes;
 mod link_compression;
 mod link_counters;

@@ -113,7 +113,8 @@ fn servers_that_all_dial_each_other_settle_on_one_configured_pool() {
         see A /routez routes.*.did_solicit=true routes.*.is_configured=true
         see B /routez routes.*.did_solicit=true routes.*.is_configured=true
         see D /routez routes.*.did_solicit=true routes.*.is_configured=true
-        routes A,B,D=%2",
+        routes A,B,D=%2
+        each A B D: sockets %_ %2",
     );
 }
 
@@ -581,4 +582,25 @@ fn requests_of_concurrent_clients_keep_their_headers_and_bodies_over_compressed_
         let got: std::collections::BTreeSet<_> = (0..400).map(|_| watcher.message().1).collect();
         assert!((0..400).all(|n| got.contains(message(n).as_bytes())));
     });
+}
+
+/// `A` reaches `B` by gossip through `Q` while its own route through `P` hangs, which then is a duplicate.
+#[test]
+fn a_gossiped_route_that_has_become_a_configured_one_comes_back_slot_by_slot() {
+    run(r#"start S cluster=C
+        each P Q: line %_ B.route
+        hold P
+        start A cluster=C:S,localhost!P
+        routes A=4
+        start B cluster=C:S{advertise: "<Q.route>"}
+        routes A,B=8
+        see A /routez routes.[remote_name:B].is_configured=false
+        pass P
+        see A /routez routes.[is_configured:true].remote_name#8
+        kill S
+        routes A=4
+        remember A
+        sub s B echo
+        each 1..4: cut Q 1; ask A echo => s; routes A,B=4
+        new A"#);
 }

@@ -60,7 +60,14 @@ impl Line {
     }
 
     pub fn cut(&self) {
-        for socket in self.sockets.lock().unwrap().drain(..) {
+        self.cut_oldest(usize::MAX);
+    }
+
+    /// Cuts that many connections, in the order in which they were made.
+    pub fn cut_oldest(&self, connections: usize) {
+        let mut sockets = self.sockets.lock().unwrap();
+        let count = sockets.len().min(connections.saturating_mul(2));
+        for socket in sockets.drain(..count) {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }

@@ -30,9 +30,18 @@ pub fn dial(
         if found.is_empty() {
             return Err("no other server has that name".to_owned());
         }
-        let start = (random % found.len() as u64) as usize;
-        found.rotate_left(start);
     }
+    connect_to_any(found, random, timeout)
+}
+
+/// Tries the addresses in turn, from the one that `random` picks.
+fn connect_to_any(
+    mut found: Vec<SocketAddr>,
+    random: u64,
+    timeout: Duration,
+) -> Result<(TcpStream, SocketAddr), String> {
+    let start = random.checked_rem(found.len() as u64).unwrap_or(0);
+    found.rotate_left(start as usize);
     let mut failure = String::new();
     for address in found {
         match TcpStream::connect_timeout(&address, timeout) {
@@ -89,6 +98,14 @@ fn plain(error: &io::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dials_spread_over_the_addresses_of_a_name() {
+        let listeners = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+        let reached = |random| connect_to_any(addresses.to_vec(), random, DIAL_TIMEOUT).unwrap().1;
+        assert_eq!([3, 4, 5].map(reached), addresses);
+    }
 
     #[test]
     fn a_name_is_looked_up_and_the_own_addresses_are_left_out() {

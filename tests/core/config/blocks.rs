@@ -153,6 +153,11 @@ fn leafnode_listener_is_read() {
     let l = &o.leafnode;
     assert_eq!((l.host.as_str(), l.port, l.account.as_str()), ("h", Port::new(1), "A"));
     assert_eq!((l.reconnect_interval, l.dial_timeout), (3 * SECOND, 4 * SECOND));
+    let negative = load(
+        "leafnodes { dial_timeout: '-1s', remotes: [{ url: 'nats://h:1', dial_timeout: '-1s' }] }",
+    );
+    let timeouts = [negative.leafnode.dial_timeout, negative.leafnode.remotes[0].dial_timeout];
+    assert_eq!(timeouts, [Duration::ZERO; 2], "a negative timeout counts as none");
     assert!(l.no_advertise && l.isolate_interest && l.min_version == "2.8.0");
     let o = load(
         "leafnodes { authorization { users = [ {user: a, password: b, account: X}, {user: c} ] } }",

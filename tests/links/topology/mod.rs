@@ -13,11 +13,13 @@
 //! | `carried P 10..99` | that many bytes have passed the proxy since the last such command |
 //! | `peers A=2`, `routes A=8`, `leafs A=1`, `gateways A=1/2` | waits for these counts (outbound/inbound) |
 //! | `see A /path checks`, `log A,B text`, `nolog A text` | looks at monitoring ([`json`]) or the log of one of them |
+//! | `sockets A 4` | waits until `A` holds that many TCP sockets that do not listen |
 //! | `fault A text` | the script provokes a parse error with that text on a link of `A` |
 //! | `interest A subject 1` | waits until links have told `A` of that many such subscriptions |
 //! | `remember A`, `same A`, `new A` | whether `A` has the same links as before, or only new ones |
 //! | `sub`, `unsub`, `close`, `pub`, `ask`, `request`, `event`, `trace` | clients, see [`traffic`] |
 //! | `line P A.route`, `cut P`, `hold P`, `pass P`, `delay P ms` | a proxy before a port, which stands for a server |
+//! | `cut P 1` | cuts only that many of the proxy's connections, the oldest ones |
 //! | `client a A/user`, `route r A {info}`, `gateway g A {info}`, `leaf l A {connect}`, `open x A.port` | actors |
 //! | `listen P`, `accept x P {info}` | a server that the test plays, and an actor for its next connection |
 //! | `a> …`, `a< …`, `a=`, `a!` | what actors say and hear, see [`crate::script`] |
@@ -239,7 +241,9 @@ impl Topology {
                 self.ports.stand_in(name, line.at);
                 self.lines.insert(name.to_owned(), line);
             }
-            "cut" => self.lines[name].cut(),
+            "cut" if more.is_empty() => self.lines[name].cut(),
+            "cut" => self.lines[name].cut_oldest(more.parse().expect("a count")),
+            "sockets" => eventually(|| differs(&connections(self.server(name)).to_string(), more)),
             "hold" | "pass" => {
                 let state = if word == "hold" { HOLDS } else { PASSES };
                 self.lines[name].ways.iter().for_each(|way| way.store(state, Ordering::Relaxed));
@@ -439,6 +443,20 @@ impl Drop for Topology {
             }
         }
     }
+}
+
+/// Counts the TCP sockets of a server that do not listen, whatever it has registered them as.
+fn connections(server: &Server) -> usize {
+    let process = std::path::Path::new("/proc").join(server.pid().to_string());
+    let files = std::fs::read_dir(process.join("fd")).expect("open files").flatten();
+    let open: BTreeSet<_> = files.filter_map(|file| std::fs::read_link(file.path()).ok()).collect();
+    let table = std::fs::read_to_string(process.join("net/tcp")).expect("the table of sockets");
+    let is_its = |row: &&str| {
+        let columns: Vec<&str> = row.split_whitespace().collect();
+        let (listens, inode) = (columns[3] == "0A", columns[9]);
+        !listens && open.contains(std::path::Path::new(&format!("socket:[{inode}]")))
+    };
+    table.lines().skip(1).filter(is_its).count()
 }
 
 fn range(text: &str) -> Option<std::ops::RangeInclusive<usize>> {

@@ -5,6 +5,9 @@ use crate::{Server, Wire};
 use data_encoding::BASE64URL_NOPAD;
 use nats_server::base::jwt::{AccountClaims, OperatorClaims, UserClaims};
 use nkeys::KeyPair;
+use std::io::{BufRead, BufReader, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub fn now() -> i64 {
@@ -127,6 +130,31 @@ impl Realm {
         let mut all = vec![&self.system];
         all.extend(tenants);
         format!("{}resolver: MEMORY\n{}", self.head(), self.preload(&all))
+    }
+
+    /// Serves the claims of the system account and these over HTTP. Returns the URL and the count of requests.
+    pub fn serve_claims(&self, tenants: &[&Tenant]) -> (String, Arc<AtomicUsize>) {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!("http://{}/", listener.local_addr().expect("an address"));
+        let all = tenants.iter().copied().chain([&self.system]);
+        let tokens: Vec<_> = all.map(|tenant| (tenant.id(), self.token(tenant))).collect();
+        let requests = Arc::new(AtomicUsize::new(0));
+        let count = requests.clone();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let request: String = lines.take_while(|line| !line.is_empty()).collect();
+                let body =
+                    tokens.iter().find(|(id, _)| request.contains(id)).map_or("ok", |it| &it.1);
+                count.fetch_add(1, Ordering::Relaxed);
+                let _ = write!(
+                    stream,
+                    "HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
+                    body.len()
+                );
+            }
+        });
+        (url, requests)
     }
 
     /// A server that knows these accounts.

@@ -7,6 +7,7 @@ use crate::meta::group::Group;
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use crate::raft::types::PeerId;
+use jetstream::util::time::DateTime;
 use serde_json::{Value, json};
 use std::ops::Range;
 use std::time::Duration;
@@ -330,6 +331,51 @@ fn an_old_peer_that_cannot_catch_up_does_not_hold_up_a_move() {
 }
 
 #[test]
+fn a_target_that_keeps_changing_never_gives_a_group_the_peers_of_three_clusters() {
+    let mut cluster = TestCluster::super_cluster(&[5, 5, 5]);
+    cluster.add_stream(json!({ "num_replicas": 5, "placement": { "tags": ["C0"] } }));
+    cluster.add_consumer(json!({}));
+    cluster.fill(0..10);
+    cluster.consume("c", 4);
+    cluster.transit().delay = Duration::from_millis(5);
+    let (mut accepted, mut refused, mut largest) = (Vec::new(), 0, [0; 2]);
+    for target in ["C1", "C2", "C0"].repeat(4) {
+        let response = cluster.try_update("S", placed_in(target));
+        if error_code(&response) == 0 {
+            accepted.push(target);
+        } else {
+            assert_refused(&response, 10124, "stream move already in progress");
+            refused += 1;
+        }
+        for _ in 0..20 {
+            cluster.run_for(Duration::from_millis(20));
+            let sizes = [cluster.assignment("S").group.peers.len(), consumer_peers(&cluster, "c")];
+            largest = [0, 1].map(|n| largest[n].max(sizes[n]));
+        }
+    }
+    assert!(refused > 0 && largest.iter().all(|size| (6..=10).contains(size)), "{largest:?}");
+    assert_arrives(&mut cluster, accepted.last().expect("a move"), 5);
+}
+
+#[test]
+fn the_desired_state_shows_when_its_target_was_set() {
+    let mut cluster = two_clusters(3);
+    stall_changes(&mut cluster);
+    let before = cluster.now;
+    let created = |cluster: &mut TestCluster| {
+        let shown = cluster.info("S")["cluster"]["desired"]["created"].clone();
+        serde_json::from_value::<DateTime>(shown).expect("a time").to_timestamp()
+    };
+    cluster.update("S", placed_in("C1"));
+    let (moved, replied) = (created(&mut cluster), cluster.now);
+    assert!((before..=replied).contains(&moved));
+    cluster.seconds(5);
+    assert_eq!(created(&mut cluster), moved);
+    cancel_move(&mut cluster);
+    assert!(created(&mut cluster) > replied);
+}
+
+#[test]
 fn a_move_under_way_can_be_cancelled_but_not_changed() {
     for milliseconds in [0, 20, 150] {
         let mut cluster = two_clusters(3);
@@ -370,6 +416,7 @@ fn the_system_account_moves_one_replica_at_a_time() {
             let (from, spare) =
                 (peers[round % replicas], (0..4).find(|n| !peers.contains(n)).expect("a server"));
             let tags = Vec::from_iter((round % 3 > 0).then(|| format!("s{spare}")));
+            let mut order = cluster.assignment("S").group.peers;
             move_stream(&mut cluster, (round < 5).then_some(from), &tags);
             let is_cancelled = round == 1 && error_code(&cancel_move(&mut cluster)) == 0;
             let before = std::mem::replace(&mut peers, cluster.settled("S"));
@@ -382,6 +429,12 @@ fn the_system_account_moves_one_replica_at_a_time() {
             );
             assert!(is_cancelled || round == 5 || !peers.contains(&from));
             assert!(is_cancelled || tags.is_empty() || new == [spare]);
+            // Those that stay keep their order, and the new peer is the last.
+            let ids = |servers: &[usize]| {
+                servers.iter().flat_map(|n| peer_ids(*n..n + 1)).collect::<Vec<_>>()
+            };
+            order.retain(|peer| ids(&peers).contains(peer));
+            assert_eq!(cluster.assignment("S").group.peers, [order, ids(&new)].concat());
             assert_eq!(cluster.settled("S.c"), peers);
             assert_eq!(cluster.consume("e", 1), [round.to_string()]);
             assert_eq!(cluster.content("S"), numbers(0..10));
@@ -429,6 +482,27 @@ fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
         }
         assert_arrives(&mut cluster, if cancels { "C0" } else { "C1" }, 3);
     }
+}
+
+/// A cancellation must return to the peers from before the move, not to those of both clusters.
+#[test]
+fn a_new_retention_during_an_older_move_records_the_peers_that_it_began_with() {
+    let mut cluster = two_clusters(1);
+    let host = cluster.leader("S");
+    cluster.take_down(host);
+    begin_legacy_move(&mut cluster);
+    cluster.seconds(15);
+    let before = cluster.assignment("S");
+    let mut config = json!(before.stream.config);
+    config["retention"] = "interest".into();
+    // The stream has no leader that could reply.
+    cluster.publish(cluster.any(), "$JS.API.STREAM.UPDATE.S", "reply", "", &config.to_string());
+    cluster.seconds(1);
+    let after = cluster.assignment("S");
+    assert_has!(json!(after.stream.config), { "retention": "interest" });
+    assert_eq!(after.group.peers, before.group.peers);
+    let origin = after.group.desired.and_then(|desired| desired.origin).expect("an origin");
+    assert_eq!((origin.peers, &*origin.cluster), (peer_ids(host..host + 1), "C0"));
 }
 
 #[test]
