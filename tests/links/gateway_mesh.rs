@@ -203,9 +203,12 @@ fn services_of_other_accounts_answer_across_gateways_once() {
 #[test]
 fn an_account_gets_messages_once_it_exists_and_has_interest() {
     run(r#"start B gateway=B accounts=X {debug: true}
-        start A gateway=A:B accounts=X,Y
+        start A gateway=A:B accounts=X,Y {debug: true}
         gateways A,B=1/1
         log B Gateway "A": switching account "X" to Interest-Only mode complete
+        # Once for the connection that it has accepted, and once for the other.
+        count A 2..2 Gateway "B": switching account "X" to Interest-Only mode complete
+        count A 4..4 Gateway "B": switching account "X" to Interest-Only mode
         sub x B/x foo
         sub x - bar baz
         interest A bar 1
@@ -303,4 +306,19 @@ fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
         sub far B/x a.secret workers
         pub A/x a.secret => auditor far"#,
     );
+}
+
+/// The one attempt that a discovered cluster gets must not use up the dial that its successor has caused.
+#[test]
+fn a_cluster_that_returns_while_its_old_address_is_dialed_is_dialed_at_the_new_one() {
+    run(r#"listen P
+        start B gateway=B
+        start A gateway=A:B{advertise: "<P.gateway>"}
+        accept x P
+        kill A
+        start A2 gateway=A:B
+        gateways A2=1 B=0/1
+        # The dial fails only now.
+        open x B.client
+        gateways A2,B=1/1"#);
 }

@@ -260,10 +260,13 @@ fn a_websocket_remote_reports_every_failed_upgrade() {
     run("start H hub websocket
         start L remote=wss://H{tls { %ca }}
         ours L log L TLS leafnode handshake error
+        log L Error soliciting websocket connection
         listen P
         start L remote=ws://P
         each 1..3: accept x P; x~ GET; x: nonsense~~; \
-            count L %_.. Error soliciting websocket connection");
+            count L %_.. Error soliciting websocket connection
+        # The actor's next connection closes the one that it had, here without a reply.
+        each 4..6: accept x P; x~ GET; open x H.client; count L %_.. Error soliciting websocket connection");
 }
 
 #[test]
@@ -380,4 +383,29 @@ fn a_hub_that_dials_passes_on_interest_of_routes_and_gateways() {
         sub b B2 bar
         pub L foo => a
         pub L bar => b");
+}
+
+#[test]
+fn a_connection_that_never_logs_in_leaves_nothing_behind() {
+    run("start H hub
+        open x H.leaf
+        x? server_id
+        sockets H 1
+        start L remote=H
+        leafs H=1
+        open x L.client
+        sockets H 1
+        kill L
+        sockets H 0");
+}
+
+/// The port is fixed, so the address is one of the loopback network that a reserved port makes unique.
+#[test]
+fn a_remote_without_a_port_is_dialed_at_the_default_one() {
+    let [high, low] = support::reserved_address().port().to_be_bytes();
+    run(&format!(
+        r#"start H {{leafnodes {{ listen: "127.1.{high}.{low}:7422" }}}}
+        start L {{leafnodes {{ remotes: [{{ url: "leafnode://127.1.{high}.{low}" }}] }}}}
+        leafs H,L=1"#
+    ));
 }

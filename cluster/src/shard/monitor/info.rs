@@ -164,6 +164,7 @@ impl<'a> ClusterView<'a> {
         };
         let peers = desired.peers.iter().filter(|_| !desired.scale_down);
         Some(DesiredInfo {
+            created: desired.created,
             name: desired.cluster.clone(),
             replicas: peers.map(|peer| peer_info(*peer, self.nodes)).collect(),
             origin: desired.origin.as_ref().map(|origin| DesiredOrigin {
