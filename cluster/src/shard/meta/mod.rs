@@ -171,7 +171,10 @@ impl ClusterState {
                             audit_deletion(&op, cx);
                         }
                         let changes = cx.meta.apply(op, is_own);
-                        peer_changes::log(&changes, cx.nodes, cx.out);
+                        // A restart replays changes that are long past.
+                        if !cx.meta.assignments().is_recovering() {
+                            peer_changes::log(&changes, cx.nodes, cx.out);
+                        }
                         cx.distribute(&changes, Origin::Log);
                     }
                     Err(error) => return self.fail_meta(error.to_string(), cx),
