@@ -256,11 +256,16 @@ impl<T> Evidence<'_, T> {
             members().filter_map(|report| Some(report.group?.leader.as_str())).peekable();
         let is_leaderless =
             named.peek().is_some() && named.all(|it| it.is_empty() || is_offline(it));
-        let state = if leader.is_some() {
+        let lacks_quorum = 2 * with_role(Role::Offline).count() >= peers.len();
+        let state = if leader.is_some() && lacks_quorum {
+            // The leader takes several seconds to notice and step down, and commits nothing meanwhile.
+            problems.insert(0, "no quorum".to_owned());
+            State::Unavailable
+        } else if leader.is_some() {
             if problems.is_empty() { State::Ok } else { State::Degraded }
         } else if self.is_new && problems.is_empty() {
             State::Starting
-        } else if is_leaderless || 2 * with_role(Role::Offline).count() >= peers.len() {
+        } else if is_leaderless || lacks_quorum {
             problems.insert(0, "no leader".to_owned());
             State::Unavailable
         } else {
@@ -377,7 +382,8 @@ impl<'a> Assets<'a> {
         let mut rows = self.rows(&self.consumers, servers, previous, |row, leader, before| {
             let figures = ConsumerFigures::new(leader.info, leader.at, before);
             // The backlog says more than a missing replica, which the stream's row shows too.
-            if let Some((state, reason)) = figures.backlog(leader.info) {
+            let backlog = figures.backlog(leader.info).filter(|_| row.state != State::Unavailable);
+            if let Some((state, reason)) = backlog {
                 let reasons = [reason, &row.reason];
                 let reasons: Vec<&str> = reasons.into_iter().filter(|it| !it.is_empty()).collect();
                 (row.state, row.reason) = (state, reasons.join("; "));
@@ -439,10 +445,11 @@ impl<F> AssetRow<F> {
         matches!(self.state, State::Behind | State::Stalled)
     }
 
-    /// Whether it has a leader, and a replica that is offline or behind, or too few of them.
+    /// Whether it works, and has a replica that is offline or behind, or too few of them.
     pub fn is_degraded(&self) -> bool {
         let lacks = |replica: &ReplicaRow| matches!(replica.role, Role::Offline | Role::Behind);
-        self.state == State::Degraded || (self.leader.is_some() && self.replicas.iter().any(lacks))
+        let has_backlog = self.is_behind() || self.state == State::Paused;
+        self.state == State::Degraded || (has_backlog && self.replicas.iter().any(lacks))
     }
 }
 
@@ -496,7 +503,7 @@ mod tests {
         let group = |(_, leader): &(&str, &str)| Group {
             raft_group: "G".to_owned(),
             leader: (*leader).to_owned(),
-            replicas: Vec::new(),
+            ..Group::default()
         };
         let groups: Vec<Group> = named.iter().map(group).collect();
         let reports = named.iter().zip(&groups).map(|((server, _), group)| Report {
@@ -515,9 +522,10 @@ mod tests {
     #[test]
     fn figures_come_from_the_leader_or_are_unknown() {
         type Named<'a> = &'a [(&'a str, &'a str)];
-        let table: [(&str, Named<'_>, &str, State, Option<&str>); 8] = [
+        let table: [(&str, Named<'_>, &str, State, Option<&str>); 9] = [
             ("abc", &[("a", "b"), ("b", "b"), ("c", "b")], "", State::Ok, Some("b")),
             ("abc", &[("a", "b"), ("b", "b")], "c", State::Degraded, Some("b")),
+            ("abc", &[("b", "b")], "ac", State::Unavailable, Some("b")),
             // The leader does not answer; then it is offline, and no other is elected yet.
             ("abc", &[("a", "b"), ("c", "b")], "", State::Unknown, None),
             ("abc", &[("a", "b"), ("c", "")], "b", State::Unavailable, None),

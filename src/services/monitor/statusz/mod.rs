@@ -74,7 +74,7 @@ enum State {
     Unknown,
     /// A replica is missing or behind, or a server fails its health check.
     Degraded,
-    /// A stream or consumer has no leader, or a server or link cannot be reached.
+    /// A stream or consumer has no leader or no quorum, or a server or link cannot be reached.
     Unavailable,
 }
 

@@ -235,6 +235,17 @@ pub(super) struct Group {
     pub raft_group: String,
     pub leader: String,
     pub replicas: Vec<Replica>,
+    /// Only of the meta group.
+    pub quorum_needed: usize,
+}
+
+impl Group {
+    /// The leader of the meta group, unless too few members are online for it to commit anything.
+    pub fn meta_leader(&self) -> Option<&str> {
+        // With a leader, the list lacks the server that reports.
+        let online = 1 + self.replicas.iter().filter(|replica| !replica.offline).count();
+        Some(self.leader.as_str()).filter(|name| !name.is_empty() && online >= self.quorum_needed)
+    }
 }
 
 #[derive(Default, Deserialize)]

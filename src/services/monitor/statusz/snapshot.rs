@@ -102,7 +102,7 @@ impl Snapshot {
         reports.sort_by_key(|report| !report.is_own);
         let meta = reports.iter().find_map(|report| report.totals.as_ref()?.meta_cluster.as_ref());
         let mut alerts = Alerts::default();
-        if meta.is_some_and(|meta| meta.leader.is_empty()) {
+        if meta.is_some_and(|meta| meta.meta_leader().is_none()) {
             let text = "No meta leader: streams and consumers cannot be created or changed";
             alerts.add(Level::Critical, "servers", text.to_owned());
         }
@@ -122,7 +122,7 @@ impl Snapshot {
             level: alerts.first().map_or(Level::Ok, |alert| alert.level),
             alerts,
             jetstream: servers.iter().any(|row| row.storage.is_some()),
-            meta_leader: meta.map(|meta| meta.leader.clone()).filter(|name| !name.is_empty()),
+            meta_leader: meta.and_then(|meta| meta.meta_leader()).map(str::to_owned),
             totals: Totals::new(&servers, &streams, &consumers, links.len()),
         };
         // Sampling a connection takes a small part of the time for a replica.
