@@ -82,7 +82,8 @@ impl<S: Service> Core<S> {
     fn add_listener(&mut self, id: ListenerId, socket: Socket) -> io::Result<()> {
         let at = id.0 as usize;
         debug_assert!(at < WAKER - LISTENERS);
-        let source = &mut SourceFd(&socket.as_fd().as_raw_fd());
+        let descriptor = socket.as_fd().as_raw_fd();
+        let source = &mut SourceFd(&descriptor);
         self.registry.register(source, mio::Token(LISTENERS + at), Interest::READABLE)?;
         if self.listeners.len() <= at {
             self.listeners.resize_with(at + 1, || None);

@@ -670,8 +670,10 @@ impl Stream {
             self.complete(&mut proposal, now);
             match self.apply_as(&proposal, Place::Next, Member::No, now) {
                 Published::Failed(error) => return Err(error),
-                Published::Refused(_) if let Some((error, _)) = &self.lacking => {
-                    return Err(error.clone());
+                Published::Refused(_) => {
+                    if let Some((error, _)) = &self.lacking {
+                        return Err(error.clone());
+                    }
                 }
                 _ => {}
             }
