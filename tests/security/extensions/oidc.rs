@@ -207,6 +207,8 @@ fn a_connection_ends_with_its_token_and_follows_reloads() {
         provider.config(&format!("rules: [{{ permissions {{ subscribe: {subject} }} }}]"))
     };
     let server = Server::start(&rule("a"));
+    // A login that meets the end of the first fetch would cause a second one.
+    server.wait_for_log("Fetched 1 OIDC keys");
     let mut lasting = accepted(&server, &provider.token(1, &json!({})));
     lasting.send("SUB a 1\r\n");
     server.reload(&rule("a")).expect("a reload");

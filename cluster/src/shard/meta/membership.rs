@@ -252,6 +252,8 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
     let (members, expected) = (&raft.members().peers, raft.members().cluster_size as usize);
     if members.len() < expected {
         let here = nodes.iter().filter(|(_, node)| node.online && node.jetstream).count();
+        // A server that joins a running cluster meets more than its routes name.
+        let expected = expected.max(here);
         return format!(
             "{here} of {expected} servers here; a new or emptied server waits for all of them"
         );
