@@ -249,7 +249,7 @@ impl Assets {
                     seed_consumer_log(id, local, term, cx);
                 }
                 self.registry.set_leads(id, Some((term, cx.now)));
-                self.replies.elected(id);
+                self.replies.elected(id, time);
                 advisories::leader_elected(id, self, cx);
             }
             GroupEvent::Follows => self.registry.set_leads(id, None),

@@ -8,18 +8,22 @@ use super::Assets;
 use super::consumer_barrier::Waiting;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
-use crate::raft::Raft;
+use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::api::request::RequestInfo;
 use crate::shard::monitor::info::show_asset;
 use jetstream::shard::{
     Announcement, AssetId, ConsumerEntry, GroupId, Incoming, ReplyTo, StreamEntry,
 };
+use jetstream::store::limits::Limits;
 use jetstream::stream::Stream;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The maximum number of replies that wait for one group. Beyond that the oldest is dropped: its client has given up.
 const MAX_REPLIES: usize = 1_024;
+/// How long a follower keeps the reply to an update that it has left to its leader. That may have
+/// begun a transfer before it applies the update. If it has replied, the relay drops the second reply.
+const STANDBY: Time = Time::from_secs(1);
 
 /// A client that waits to hear that its asset was created or updated.
 #[derive(Clone, Debug)]
@@ -32,6 +36,10 @@ pub(crate) struct Reply {
     pub group: String,
     /// It need not wait for the stream's leader any more: see [`super::consumer_barrier`].
     is_confirmed: bool,
+    /// Sending it changes nothing: a creation has an advisory, and a source's request resets its consumer.
+    is_repeatable: bool,
+    /// It was left to an earlier leader, which may have logged later updates than this server knows.
+    is_inherited: bool,
 }
 
 impl Reply {
@@ -49,6 +57,8 @@ impl Reply {
             client: new.client.clone(),
             group: new.group.name.clone(),
             is_confirmed: false,
+            is_inherited: false,
+            is_repeatable: old.is_some(),
             announcement,
         })
     }
@@ -64,6 +74,8 @@ impl Reply {
             client: new.client.clone(),
             group: new.group.name.clone(),
             is_confirmed: false,
+            is_inherited: false,
+            is_repeatable: old.is_some() && !new.consumer.config.sourcing,
             announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
         })
     }
@@ -77,6 +89,8 @@ pub(super) struct Replies {
     left_to_leader: BTreeSet<GroupId>,
     /// Groups that this server leads and that have replies to send.
     due: BTreeSet<GroupId>,
+    /// The last replies that were left to a known leader, each with the end of its [`STANDBY`].
+    standby: VecDeque<(Time, GroupId, Reply)>,
 }
 
 impl Replies {
@@ -94,8 +108,23 @@ impl Replies {
         self.waiting.get(&id).map_or(&[], Vec::as_slice)
     }
 
+    fn stand_by(&mut self, id: GroupId, reply: Reply, now: Time) {
+        let is_over = |(until, ..): &(Time, _, _)| *until <= now;
+        while self.standby.len() == MAX_REPLIES || self.standby.front().is_some_and(is_over) {
+            self.standby.pop_front();
+        }
+        self.standby.push_back((now + STANDBY, id, reply));
+    }
+
     /// Records that this server has begun to lead a group.
-    pub fn elected(&mut self, id: GroupId) {
+    pub fn elected(&mut self, id: GroupId, now: Time) {
+        for (until, group, reply) in std::mem::take(&mut self.standby) {
+            match group == id {
+                _ if until <= now => {}
+                true => self.add(id, Reply { is_inherited: true, ..reply }, true),
+                false => self.standby.push_back((until, group, reply)),
+            }
+        }
         self.due.extend((!self.of(id).is_empty()).then_some(id));
     }
 
@@ -132,10 +161,11 @@ impl Assets {
         let assigned = cx.meta.assigned_group(&asset, cx.nodes);
         let stays = |peer: &_| assigned.is_none_or(|(group, _)| group.has(*peer));
         let leader = cx.groups.raft(id).and_then(Raft::leader).filter(stays);
-        if let (Some(group), Some(reply)) = (self.registry.get(id), reply)
-            && leader.is_none_or(|leader| leader == cx.own)
-        {
+        let (Some(group), Some(reply)) = (self.registry.get(id), reply) else { return };
+        if leader.is_none_or(|leader| leader == cx.own) {
             self.replies.add(id, reply, group.leads.is_some());
+        } else if reply.is_repeatable {
+            self.replies.stand_by(id, reply, cx.time);
         }
     }
 
@@ -148,11 +178,18 @@ impl Assets {
             };
             let (waits, lacks_start) = match group.local {
                 AssetId::Stream(stream) => {
-                    if self.replies.of(id).iter().any(|it| it.announcement == Announcement::Updated)
-                    {
+                    let replies = self.replies.of(id).iter();
+                    let mut updates = replies.filter(|it| it.announcement == Announcement::Updated);
+                    let has_updates = updates.clone().next().is_some();
+                    if updates.any(|it| !it.is_inherited) {
                         cx.with_stream(stream, StreamEntry::propose_limits);
                     }
-                    (cx.engine.stream(stream).is_some_and(Stream::has_limits_in_flight), false)
+                    // For an inherited reply, the checks of replicas propose the limits when that is safe.
+                    let lags = |it: &Stream| {
+                        it.has_limits_in_flight()
+                            || (has_updates && it.limits_in_force() != Limits::of(it.config()))
+                    };
+                    (cx.engine.stream(stream).is_some_and(lags), false)
                 }
                 AssetId::Consumer(consumer) => {
                     let entry = cx.engine.consumer(consumer);
@@ -286,8 +323,21 @@ mod tests {
         assert!(replies.left_to_leader.contains(&id) && replies.due.is_empty());
         replies.add(id, reply(1), false);
         assert!(replies.left_to_leader.is_empty());
-        replies.elected(id);
+        replies.elected(id, Time::ZERO);
         assert!(replies.due.contains(&id));
+    }
+
+    #[test]
+    fn a_new_leader_sends_only_the_recent_replies_of_its_group() {
+        let (mut replies, [id, other]) = (Replies::default(), [1, 2].map(GroupId::new));
+        replies.stand_by(id, reply(0), Time::ZERO);
+        replies.stand_by(id, reply(1), STANDBY / 2);
+        replies.stand_by(other, reply(2), STANDBY / 2);
+        for (group, expected) in [(id, "1"), (other, "2")] {
+            replies.elected(group, STANDBY);
+            let sent: Vec<String> = replies.take(group).into_iter().map(|it| it.subject).collect();
+            assert_eq!(sent, [expected]);
+        }
     }
 
     #[test]

@@ -76,6 +76,35 @@ fn info_requests_during_a_transfer_of_leadership_get_one_reply_each() {
     }
 }
 
+/// Followers once dropped the reply for a leader that had stepped down before it applied the update.
+#[test]
+fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_consumer(json!({}));
+    cluster.transit().delay = Duration::from_millis(10);
+    let inbox = cluster.subscribe(0, "updated");
+    let consumer = json!({ "stream_name": "S", "config": cluster.info("S.c")["config"] });
+    for (kind, name, call, body) in [
+        ("STREAM", "S", "UPDATE", cluster.info("S")["config"].clone()),
+        ("CONSUMER", "S.c", "CREATE", consumer),
+    ] {
+        for round in 0..10 {
+            for n in 0..20 {
+                let subject = format!("$JS.API.{kind}.{call}.{name}");
+                cluster.publish(0, &subject, "updated", "", &body.to_string());
+                if n == 10 {
+                    let step_down = format!("$JS.API.{kind}.LEADER.STEPDOWN.{name}");
+                    cluster.publish(0, &step_down, "nobody", "", "");
+                }
+                cluster.run_for(Duration::from_millis(3));
+            }
+            cluster.seconds(3);
+            let codes: Vec<_> = cluster.take_json(inbox).iter().map(error_code).collect();
+            assert_eq!(codes, [0; 20], "{kind}, round {round}");
+        }
+    }
+}
+
 /// Acknowledgements that arrive while a consumer moves are lost, as in any change of its leader.
 #[test]
 fn a_consumer_that_is_created_during_a_scale_down_starts_where_the_stream_stays() {
