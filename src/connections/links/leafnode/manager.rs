@@ -236,12 +236,14 @@ impl Leafnodes {
                 let is_it = |old: &Arc<Remote>| identity(&old.options) == identity(options);
                 let known = left.iter().position(is_it).map(|at| left.swap_remove(at));
                 let number = known.as_ref().map_or(next, |known| known.place);
-                next += usize::from(known.is_none());
+                let is_new = known.is_none();
+                next += usize::from(is_new);
                 let stays = known.is_some_and(|old| keeps_connection(&old.options, options));
                 if !stays {
                     log_restrictions(server, options);
                     engine.remotes.set(number, place(options), now);
-                    closed.push(number);
+                    // A new remote may be connected before the others are closed.
+                    closed.extend((!is_new).then_some(number));
                 }
                 let (options, tls) = (options.clone(), tls.clone());
                 remotes.push(Arc::new(Remote { place: number, options, tls }));
