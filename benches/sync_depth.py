@@ -4,7 +4,7 @@
     benches/sync_depth.py target/release/nats-server
 
 Every sync is made to take 100 ms, so a busy machine hardly changes the counts. Syncs made include those in the
-background. It needs `cc`, the package nats-py, and a server that is linked dynamically.
+background, apart from the journal's checkpoints, which are shown on their own. It needs `cc`, the package nats-py, and a server that is linked dynamically.
 """
 
 import asyncio
@@ -23,19 +23,28 @@ import servers
 SYNC_SECONDS = 0.1
 ROUNDS = 7
 STREAMS = 100
-# Replaces the C library's syncs. Each adds a byte to the file SYNC_LOG, and is slow only once that exists.
+# Replaces the C library's syncs. Each adds a byte to the file SYNC_LOG, and is slow only once that exists. The byte is
+# `c` for a checkpoint: a thread's syncs from that of the journal's directory, for a new segment, to the next, for the old one.
 SHIM = r"""
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <unistd.h>
-static int slow_sync(void) {
+static __thread int in_checkpoint;
+static int slow_sync(int fd) {
+    char link[32], path[4096];
+    sprintf(link, "/proc/self/fd/%%d", fd);
+    int len = readlink(link, path, sizeof path);
+    int is_boundary = len > 9 && !memcmp(path + len - 9, "/.journal", 9);
     int log = open(getenv("SYNC_LOG"), O_WRONLY | O_APPEND);
-    if (log >= 0) { write(log, "x", 1); close(log); usleep(%d); }
+    if (log >= 0) { write(log, in_checkpoint || is_boundary ? "c" : "x", 1); close(log); usleep(%d); }
+    in_checkpoint ^= is_boundary;
     return 0;
 }
-int fsync(int fd) { return slow_sync(); }
-int fdatasync(int fd) { return slow_sync(); }
-int syncfs(int fd) { return slow_sync(); }
+int fsync(int fd) { return slow_sync(fd); }
+int fdatasync(int fd) { return slow_sync(fd); }
+int syncfs(int fd) { return slow_sync(fd); }
 """ % (SYNC_SECONDS * 1e6)
 
 
@@ -91,8 +100,10 @@ async def measure(address, replicas, log):
             waits.append(time.monotonic() - began)
         # The syncs that follow in the background belong to this operation.
         await asyncio.sleep(3)
-        waited, made = statistics.median(waits) / SYNC_SECONDS, (log.stat().st_size - before) / ROUNDS / replicas
-        print(f"R{replicas} {name:24} waits for {waited:4.1f} syncs; {made:5.1f} made on each server", flush=True)
+        waited, syncs = statistics.median(waits) / SYNC_SECONDS, log.read_text()[before:]
+        made, checkpoints = (syncs.count(kind) / ROUNDS / replicas for kind in "xc")
+        print(f"R{replicas} {name:24} waits for {waited:4.1f} syncs; {made:5.1f} made on each server, "
+              f"and {checkpoints:4.1f} by checkpoints", flush=True)
     log.unlink()
     await connection.close()
 

@@ -13,13 +13,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cluster::raft::storage::{GroupLog, Journal, JournalOptions, LogJob, LogOptions};
+use cluster::raft::storage::{GroupLog, LogJob, LogOptions};
 use cluster::raft::types::{
     Entry, EntryKind, Inbox, Index, LogEvent, PeerId, PeerState, Record, Recovered, Term, WriteId,
 };
 use cluster::raft::{Config, Effects, Event, Incoming, Input, Outgoing, Raft};
 use jetstream::config::StorageType;
-use jetstream::disk::RealDisk;
+use jetstream::disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
 use jetstream::metadata::Metadata;
 use jetstream::store::RandomSource;
 use jetstream::util::time::Timestamp;
@@ -92,6 +92,8 @@ struct DiskThreads {
     /// Whether the journals are used.
     share_syncs: bool,
     finished: Receiver<Vec<(Address, LogJob)>>,
+    /// The disk of each member, if it has a journal.
+    disks: Vec<SharedDisk>,
 }
 
 impl DiskThreads {
@@ -113,23 +115,19 @@ impl DiskThreads {
                 }
             });
         }
-        let mut together = Vec::new();
+        let (mut together, mut disks) = (Vec::new(), Vec::new());
         for member in 0..if journals.is_some() { MEMBERS } else { 0 } {
-            let options = JournalOptions {
-                disk: Arc::new(RealDisk),
-                dir: journals.unwrap_or(Path::new("")).join(member.to_string()),
-                keys: None,
-                secrets: Arc::new(|| Box::new(Zeros)),
-                spread: Arc::new(|count, call| (0..count).for_each(call)),
-            };
-            let journal = Journal::open(options, Timestamp::from_seconds(1_700_000_000))?.0;
+            let dir = journals.unwrap_or(Path::new("")).join(member.to_string());
+            let disk: SharedDisk = Arc::new(JournaledDisk::new(Arc::new(RealDisk), dir));
+            disk.journal().into_iter().for_each(Journal::open);
+            disks.push(disk);
             let (jobs, gathered) = channel::<(Address, LogJob)>();
             let done = done.clone();
             std::thread::spawn(move || {
                 while let Ok(first) = gathered.recv() {
                     let all = std::iter::once(first).chain(gathered.try_iter());
                     let (addresses, mut jobs): (Vec<Address>, Vec<LogJob>) = all.unzip();
-                    journal.run(&mut jobs);
+                    LogJob::run_together(&mut jobs.iter_mut().collect::<Vec<_>>());
                     if done.send(addresses.into_iter().zip(jobs).collect()).is_err() {
                         return;
                     }
@@ -137,7 +135,7 @@ impl DiskThreads {
             });
             together.push(jobs);
         }
-        Ok(DiskThreads { alone, together, share_syncs: true, finished })
+        Ok(DiskThreads { alone, together, share_syncs: true, finished, disks })
     }
 
     fn run(&self, address: Address, job: LogJob) -> Outcome<()> {
@@ -170,7 +168,12 @@ impl Groups {
             Some(dir) => {
                 let name = format!("S-R3F-{group:08}");
                 let options = LogOptions {
-                    disk: Arc::new(RealDisk),
+                    disk: self
+                        .disk
+                        .disks
+                        .get(member)
+                        .cloned()
+                        .unwrap_or_else(|| Arc::new(RealDisk)),
                     dir: dir.join(member.to_string()).join(&name),
                     group: name,
                     storage: StorageType::File,

@@ -11,15 +11,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cluster::raft::storage::{GroupLog, Journal, JournalOptions, LogJob, LogOptions};
+use cluster::raft::storage::{GroupLog, LogJob, LogOptions};
 use cluster::raft::types::{
     AppendEntry, Entry, EntryKind, HardState, LogEvent, LogWrite, PeerId, PeerState, Position,
     Record, Term,
 };
 use jetstream::config::StorageType;
-use jetstream::disk::RealDisk;
+use jetstream::disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
 use jetstream::metadata::Metadata;
-use jetstream::shard::{ParallelFor, Secrets};
+use jetstream::shard::Secrets;
 use jetstream::store::RandomSource;
 use jetstream::util::time::Timestamp;
 
@@ -43,14 +43,17 @@ fn secrets() -> Secrets {
     Arc::new(|| Box::new(Zeros))
 }
 
-fn spread() -> ParallelFor {
-    Arc::new(|count, call| (0..count).for_each(call))
+/// The disk, with an open journal if logs share their syncs.
+fn disk(dir: &Path, syncs: Syncs) -> SharedDisk {
+    let disk: SharedDisk = Arc::new(JournaledDisk::new(Arc::new(RealDisk), dir.into()));
+    disk.journal().filter(|_| syncs == Syncs::Shared).into_iter().for_each(Journal::open);
+    disk
 }
 
-fn open(dir: &Path, group: usize, began: Instant) -> Outcome<Group> {
+fn open(disk: &SharedDisk, dir: &Path, group: usize, began: Instant) -> Outcome<Group> {
     let name = format!("S-R3F-{group:08}");
     let options = LogOptions {
-        disk: Arc::new(RealDisk),
+        disk: disk.clone(),
         dir: dir.join(&name),
         group: name,
         storage: StorageType::File,
@@ -115,7 +118,7 @@ fn disk_thread() -> (Sender<LogJob>, Receiver<LogJob>) {
 /// One group whose leader gathers the next batches while the disk syncs the last ones.
 fn one_group(dir: &Path, proposals: usize) -> Outcome<()> {
     let began = Instant::now();
-    let mut group = open(dir, 0, began)?;
+    let mut group = open(&disk(dir, Syncs::Shared), dir, 0, began)?;
     let (jobs, finished) = disk_thread();
     let (mut proposed, mut syncs, began) = (0, 0, Instant::now());
     group.propose(BATCH);
@@ -152,7 +155,7 @@ fn one_group(dir: &Path, proposals: usize) -> Outcome<()> {
 /// One proposal after the other.
 fn one_proposal(dir: &Path, rounds: usize) -> Outcome<()> {
     let began = Instant::now();
-    let mut group = open(dir, 1, began)?;
+    let mut group = open(&disk(dir, Syncs::Shared), dir, 1, began)?;
     let mut taken = Vec::new();
     for _ in 0..rounds {
         let start = Instant::now();
@@ -182,18 +185,10 @@ fn many_groups(
     time: Duration,
     write: fn(&mut Group),
 ) -> Outcome<f64> {
-    let (opened, keys) = (Instant::now(), None);
-    let options = JournalOptions {
-        disk: Arc::new(RealDisk),
-        dir: dir.into(),
-        keys,
-        secrets: secrets(),
-        spread: spread(),
-    };
-    let journal = Arc::new(Journal::open(options, now(opened))?.0);
+    let (opened, disk) = (Instant::now(), disk(dir, syncs));
     let mut groups = Vec::new();
     for group in 0..count {
-        groups.push(open(dir, group, opened)?);
+        groups.push(open(&disk, dir, group, opened)?);
     }
     let (alone, waiting) = channel::<(usize, LogJob)>();
     let waiting = Arc::new(Mutex::new(waiting));
@@ -212,12 +207,11 @@ fn many_groups(
             }
         });
     }
-    let shared = journal.clone();
     std::thread::spawn(move || {
         while let Ok(first) = gathered.recv() {
             let all = std::iter::once(first).chain(gathered.try_iter());
             let (groups, mut jobs): (Vec<usize>, Vec<LogJob>) = all.unzip();
-            shared.run(&mut jobs);
+            LogJob::run_together(&mut jobs.iter_mut().collect::<Vec<_>>());
             if done.send(groups.into_iter().zip(jobs).collect()).is_err() {
                 return;
             }
@@ -267,7 +261,7 @@ fn idle_groups(dir: &Path, count: usize) -> Outcome<()> {
         if group == first {
             before = resident()?;
         }
-        let mut group = open(dir, group, began)?;
+        let mut group = open(&disk(dir, Syncs::Own), dir, group, began)?;
         group.propose(1);
         let mut next = Some(now(began));
         while let Some(mut job) = next.and_then(|now| group.log.begin(now)) {

@@ -64,7 +64,7 @@ fn streams_that_would_not_be_served_are_problems() {
     write("A/streams/SECRET/meta.key", "key");
     write("A/streams/THREE/meta.inf", r#"{"num_replicas":3}"#);
     write("A/streams/.DELETED/meta.inf", "");
-    write("$SYS/_js_/_journal_/1", "entries");
+    write(".journal/1", "entries");
     let (code, lines) = checked(&config(store.path(), "", ""));
     assert_eq!(code, Some(1), "{lines:#?}");
     expect(
@@ -75,7 +75,7 @@ fn streams_that_would_not_be_served_are_problems() {
             ("problem", "meta.inf of A > CUT cannot be read"),
             ("problem", "1 streams are encrypted, and no key"),
             ("way back", "A > THREE with several replicas"),
-            ("way back", "RAFT journal"),
+            ("way back", "read the journal"),
         ],
     );
 }
@@ -139,10 +139,10 @@ fn recover_refuses_a_store_in_use_and_names_damaged_logs() {
     recover(1, "is in use");
     drop(server);
     recover(0, "is ready for a Go server");
-    for file in ["_journal_/1", "S-R3F-group/meta.inf"] {
-        let path = store.path().join("jetstream/$SYS/_js_").join(file);
+    for file in [".journal/1", "$SYS/_js_/S-R3F-group/meta.inf"] {
+        let path = store.path().join("jetstream").join(file);
         fs::create_dir_all(path.parent().expect("a parent")).expect("made");
-        fs::write(path, "garbage").expect("written");
+        fs::write(path, "garbage".repeat(10)).expect("written");
     }
     expect(&checked(&config).1, &[("way back", "`--recover`")]);
     for _ in 0..2 {

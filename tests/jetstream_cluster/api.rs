@@ -125,7 +125,6 @@ fn streams_and_consumers_are_managed_through_any_server() {
             let left: Vec<_> = entries
                 .filter(|entry| entry.path().is_dir())
                 .map(|entry| entry.file_name())
-                .filter(|name| name != "_journal_")
                 .collect();
             if left == ["_meta_"] { Ok(()) } else { Err(format!("{left:?}")) }
         });

@@ -305,7 +305,8 @@ fn a_server_that_returns_drops_deleted_assets_and_keeps_the_others() {
         (!consumer.exists()).then_some(()).ok_or(String::new())
     });
 
-    cluster.kill(2);
+    // After a kill, the journal could bring the directory back.
+    cluster.stop(2);
     std::fs::remove_dir_all(stored(&cluster, 2, "SYS/_js_/_meta_")).expect("removed");
     cluster.launch(2);
     assert_eq!(messages(&cluster, "KEPT"), 1);

@@ -349,8 +349,8 @@ impl Raft {
         self.observer
     }
 
-    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that was durable before:
-    /// writes that were only in the journal may already have been confirmed. Damage that this member knows of is
+    /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that was durable before.
+    /// Damage that this member knows of is
     /// kept, because the failure may have kept it from the disk.
     pub fn record_losses(&self, recovered: &mut Recovered) {
         let (last, hard_state) = self.log.promised();

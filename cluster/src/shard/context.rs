@@ -57,7 +57,7 @@ impl Services {
             own: peer_id(&settings.server_name),
             since: now,
             random: Random::new(seed),
-            groups: Groups::new(&settings.system_account, shared.journal.clone()),
+            groups: Groups::new(&settings.system_account),
             nodes,
             meta: Meta::new(GroupId::default()),
             changes: ChangeQueue::default(),

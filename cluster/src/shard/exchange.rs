@@ -18,10 +18,8 @@ use super::meta::state::Meta;
 use super::{ClusterContext, ClusterState, ServerShard, Settings};
 use crate::meta::Change;
 use crate::meta::nodes::{Nodes, peer_id};
-use crate::raft::storage::{Journal, JournalOptions};
 use crate::raft::types::PeerId;
-use jetstream::shard::{ClientId, Host, Incoming, Level, Outgoing, Shard, ShardId};
-use jetstream::store::error::StoreResult;
+use jetstream::shard::{ClientId, Host, Incoming, Outgoing, ShardId};
 use jetstream::util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -40,9 +38,8 @@ pub struct ShardCommand(Box<Action>);
 
 type Action = dyn FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send;
 
-/// The state that all shards of a clustered server share. Of this, a message touches only the journal.
+/// The state that all shards of a clustered server share. No message touches it.
 pub struct Shared {
-    pub(super) journal: Arc<Journal>,
     /// The RAFT groups of streams and consumers.
     pub(super) groups: Total,
     /// The catch-ups that this server serves.
@@ -89,37 +86,15 @@ pub(crate) struct Shards {
 }
 
 impl Shared {
-    /// Opens the journal of the RAFT logs. `engine` is any shard of the server.
-    ///
-    /// # Errors
-    /// When the journal cannot be read.
-    pub fn open(
-        engine: &Shard,
-        settings: &Settings,
-        now: Timestamp,
-        out: &mut dyn Host,
-    ) -> StoreResult<Arc<Shared>> {
-        // Recovery may need the space.
-        settings.disk_reserve(engine).release();
-        let options = JournalOptions {
-            disk: engine.disk().clone(),
-            dir: settings.logs_dir(engine),
-            keys: engine.settings().keys.clone(),
-            secrets: engine.files().secrets().clone(),
-            spread: engine.files().parallel_for().clone(),
-        };
-        let (journal, warnings) = Journal::open(options, now)?;
-        for warning in warnings {
-            out.log(Level::Warn, &warning);
-        }
-        let total = || Total((0..engine.shard().count).map(|_| AtomicUsize::new(0)).collect());
-        Ok(Arc::new(Shared {
-            journal: Arc::new(journal),
+    /// The state for a server with that many shards.
+    pub fn new(shards: usize) -> Arc<Shared> {
+        let total = || Total((0..shards).map(|_| AtomicUsize::new(0)).collect());
+        Arc::new(Shared {
             groups: total(),
             catch_ups: total(),
             forwarded: Forwarded::default(),
             surplus_leaders: Mutex::default(),
-        }))
+        })
     }
 
     /// The RAFT groups of this server, the meta group included.

@@ -27,6 +27,7 @@ mod meta;
 mod monitor;
 mod replica;
 mod settings;
+mod store_dir;
 #[cfg(test)]
 mod tests;
 
@@ -69,6 +70,7 @@ pub use replica::repair::RepairCounts;
 pub use replica::scrub::Scrub;
 pub use settings::Settings;
 use std::sync::Arc;
+pub use store_dir::recover_store;
 
 /// One shard of a server's JetStream. See the module.
 pub struct ServerShard {

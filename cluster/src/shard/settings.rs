@@ -52,7 +52,7 @@ pub struct Settings {
 impl Settings {
     /// The directory of the RAFT logs.
     pub(super) fn logs_dir(&self, engine: &Shard) -> PathBuf {
-        engine.settings().store_dir.join(&self.system_account).join("_js_")
+        engine.settings().store_dir.join(&self.system_account).join(crate::raft::storage::LOGS_DIR)
     }
 
     pub(super) fn disk_reserve(&self, engine: &Shard) -> DiskReserve {

@@ -555,6 +555,7 @@ impl Consumer {
         timestamp: Timestamp,
         now: Timestamp,
     ) {
+        self.store.linger(now);
         // The store only refuses updates that it does not need.
         let _ = self.store.update_delivered(consumer, stream, count, timestamp);
         self.propose(ConsumerOp::Delivered { consumer, stream, count, timestamp });

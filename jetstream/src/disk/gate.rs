@@ -28,6 +28,12 @@ impl Gate {
         *self.lock()
     }
 
+    /// Makes a call that opens or changes paths, unless the gate is closed.
+    pub fn pass<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let is_closed = self.lock();
+        if *is_closed { Err(io::Error::other("the job was abandoned")) } else { call() }
+    }
+
     /// The disk behind this gate.
     pub fn on<'a>(&'a self, disk: &'a SharedDisk) -> GatedDisk<'a> {
         GatedDisk { gate: self, disk: disk.as_ref() }
@@ -41,20 +47,13 @@ pub(super) struct GatedDisk<'a> {
     disk: &'a dyn Disk,
 }
 
-impl GatedDisk<'_> {
-    fn pass<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let is_closed = self.gate.lock();
-        if *is_closed { Err(io::Error::other("the job was abandoned")) } else { call() }
-    }
-}
-
 impl Disk for GatedDisk<'_> {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
-        self.pass(|| self.disk.open(path, mode))
+        self.gate.pass(|| self.disk.open(path, mode))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.pass(|| self.disk.create_dir_all(path))
+        self.gate.pass(|| self.disk.create_dir_all(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
@@ -66,19 +65,19 @@ impl Disk for GatedDisk<'_> {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.pass(|| self.disk.rename(from, to))
+        self.gate.pass(|| self.disk.rename(from, to))
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.pass(|| self.disk.hard_link(from, to))
+        self.gate.pass(|| self.disk.hard_link(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.pass(|| self.disk.remove_file(path))
+        self.gate.pass(|| self.disk.remove_file(path))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.pass(|| self.disk.remove_dir_all(path))
+        self.gate.pass(|| self.disk.remove_dir_all(path))
     }
 
     fn sync_file_system(&self, dir: &Path) -> io::Result<()> {

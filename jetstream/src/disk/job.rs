@@ -7,22 +7,29 @@
 //! A transient error, such as a lack of descriptors or disk space, also stops the job, but the owner can resume it
 //! later with [`DiskJob::try_again`]. A failed file sync is never retried: the operating system may have dropped
 //! the unwritten data.
+//!
+//! On a disk with a [journal](super::Journal), a small job makes its changes durable there, with one sync that other
+//! jobs share. If that is not possible, it runs its steps one by one.
 
 use super::gate::Gate;
+use super::journal::{Commit, MAX_JOB_BYTES};
 use super::{
     Disk, DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
     remove_dir_if_exists, remove_file_if_exists, replace_together, staging_path,
 };
 use std::io;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// One operation of a job.
 #[derive(Debug)]
 enum Step {
     SyncFile(Arc<dyn DiskFile>, PathBuf),
     SyncNamed(SharedDisk, PathBuf),
+    SyncWritten(SharedDisk, PathBuf, Option<Arc<dyn DiskFile>>, Range<u64>),
     SyncDir(SharedDisk, PathBuf),
+    SyncAdded(SharedDisk, PathBuf, Vec<PathBuf>),
     Replace(SharedDisk, PathBuf, Vec<u8>, Durability),
     ReplaceIfRoom(SharedDisk, PathBuf, Vec<u8>),
     ReplaceWith(SharedDisk, PathBuf, Content, Durability),
@@ -34,7 +41,10 @@ enum Step {
 }
 
 /// Makes the content of a file, on the job's thread.
-struct Content(Box<dyn Fn() -> Vec<u8> + Send>);
+struct Content {
+    make: Box<dyn Fn() -> Vec<u8> + Send>,
+    estimated_len: u64,
+}
 
 impl std::fmt::Debug for Content {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -45,12 +55,16 @@ impl std::fmt::Debug for Content {
 impl Step {
     fn run(&self, gate: &Gate) -> Result<(), JobError> {
         let (path, done) = match self {
-            Step::SyncFile(file, path) => (path, file.sync_data()),
-            Step::SyncNamed(disk, path) => {
+            Step::SyncFile(file, path) | Step::SyncWritten(_, path, Some(file), _) => {
+                (path, file.sync_data())
+            }
+            Step::SyncNamed(disk, path) | Step::SyncWritten(disk, path, None, _) => {
                 let file = gate.on(disk).open(path, OpenMode::ReadWrite);
                 (path, file.and_then(|file| file.sync_data()))
             }
-            Step::SyncDir(disk, path) => (path, disk.sync_dir(path)),
+            Step::SyncDir(disk, path) | Step::SyncAdded(disk, path, _) => {
+                (path, disk.sync_dir(path))
+            }
             Step::Replace(disk, path, content, durability) => {
                 (path, gate.on(disk).write_atomic(path, content, *durability))
             }
@@ -58,8 +72,8 @@ impl Step {
                 let written = gate.on(disk).write_atomic(path, content, Durability::Synced);
                 (path, written.or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) }))
             }
-            Step::ReplaceWith(disk, path, Content(content), durability) => {
-                (path, gate.on(disk).write_atomic(path, &content(), *durability))
+            Step::ReplaceWith(disk, path, content, durability) => {
+                (path, gate.on(disk).write_atomic(path, &(content.make)(), *durability))
             }
             Step::ReplaceTogether(disk, dir, files) => {
                 (dir, replace_together(&gate.on(disk), dir, files))
@@ -86,9 +100,64 @@ impl Step {
     fn can_be_repeated(&self, error: &io::Error) -> bool {
         match self {
             // A descriptor error comes from the open, so the sync itself has not failed.
-            Step::SyncFile(..) | Step::SyncNamed(..) | Step::SyncDir(..) => lacks_descriptor(error),
+            Step::SyncFile(..)
+            | Step::SyncNamed(..)
+            | Step::SyncWritten(..)
+            | Step::SyncDir(..)
+            | Step::SyncAdded(..) => lacks_descriptor(error),
             _ => is_full(error) || is_exhausted(error),
         }
+    }
+
+    /// The step's disk, and about how many bytes the journal would get for it. `None` if the journal
+    /// cannot stand in for it. `new_dir` is the directory that its job creates.
+    fn journal_bytes(&self, new_dir: Option<&Path>) -> Option<(&SharedDisk, u64)> {
+        let is_new = |path: &Path| new_dir.is_some_and(|dir| path.starts_with(dir));
+        match self {
+            Step::SyncWritten(disk, _, _, range) => {
+                Some((disk, range.end.checked_sub(range.start)?))
+            }
+            Step::SyncAdded(disk, ..) => Some((disk, 0)),
+            Step::ReplaceWith(disk, _, content, _) => Some((disk, content.estimated_len)),
+            Step::ReplaceTogether(disk, _, files) => {
+                Some((disk, files.iter().map(|(_, content)| content.len() as u64).sum()))
+            }
+            Step::SyncNamed(disk, path) if is_new(path) => Some((disk, 0)),
+            Step::SyncDir(disk, dir) if new_dir?.starts_with(dir) => Some((disk, 0)),
+            Step::Rename(disk, from, to) if is_new(to) && *from == staging_path(to) => {
+                Some((disk, 0))
+            }
+            _ => None,
+        }
+    }
+
+    /// Adds the records of a step that has [`Step::journal_bytes`], and the files that it has staged.
+    fn add_records(&self, commit: &mut Commit<'_>, staged: &mut Vec<PathBuf>) -> io::Result<()> {
+        match self {
+            Step::SyncWritten(_, path, file, range) => {
+                commit.add_written(path, file.as_deref(), range.clone())?;
+            }
+            Step::SyncAdded(_, _, files) => {
+                files.iter().try_for_each(|it| commit.add_new_file(it))?
+            }
+            Step::ReplaceWith(_, path, content, _) => {
+                commit.add_replacement(path, &(content.make)())?;
+                staged.push(path.clone());
+            }
+            Step::ReplaceTogether(_, _, files) => {
+                for (path, content) in files {
+                    commit.add_replacement(path, content)?;
+                    staged.push(path.clone());
+                }
+            }
+            Step::Rename(_, _, path) => {
+                commit.add_staged(path)?;
+                staged.push(path.clone());
+            }
+            // The records of the new directory cover the other steps.
+            _ => {}
+        }
+        Ok(())
     }
 }
 
@@ -130,6 +199,8 @@ pub struct DiskJob {
     gate: Gate,
     /// The jobs of its [`Step::After`] steps, which are abandoned with it.
     earlier: Vec<Weak<DiskJob>>,
+    /// See [`DiskJob::creates`].
+    new_dir: Option<PathBuf>,
 }
 
 impl Default for DiskJob {
@@ -139,6 +210,7 @@ impl Default for DiskJob {
             state: Mutex::new(State::Waiting(Vec::new())),
             gate: Gate::default(),
             earlier: Vec::new(),
+            new_dir: None,
         }
     }
 }
@@ -159,6 +231,28 @@ impl DiskJob {
     /// Adds a sync of a file by path, so that the file need not stay open until the job runs.
     pub fn sync_named(&mut self, disk: SharedDisk, path: PathBuf) {
         self.add(Step::SyncNamed(disk, path));
+    }
+
+    /// Adds a sync of a file that is durable except for `range`, at its end. Without `file` it is opened by path.
+    pub fn sync_written(
+        &mut self,
+        disk: SharedDisk,
+        path: PathBuf,
+        file: Option<Arc<dyn DiskFile>>,
+        range: Range<u64>,
+    ) {
+        self.add(Step::SyncWritten(disk, path, file, range));
+    }
+
+    /// Adds a sync of a directory whose only unsynced changes are the new `files`.
+    pub fn sync_added(&mut self, disk: SharedDisk, dir: PathBuf, files: Vec<PathBuf>) {
+        self.add(Step::SyncAdded(disk, dir, files));
+    }
+
+    /// Declares that the job is the first to make anything of the new directory `dir` durable. The
+    /// journal then takes all of it, with its subdirectories, in place of the job's syncs there.
+    pub fn creates(&mut self, dir: PathBuf) {
+        self.new_dir = Some(dir);
     }
 
     /// Adds a sync of a directory.
@@ -183,15 +277,17 @@ impl DiskJob {
         self.add(Step::ReplaceIfRoom(disk, path, content));
     }
 
-    /// Like [`DiskJob::replace`], for content that is made when the job runs.
+    /// Like [`DiskJob::replace`], for content of about `estimated_len` bytes that is made when the job runs.
     pub fn replace_with(
         &mut self,
         disk: SharedDisk,
         path: PathBuf,
+        estimated_len: u64,
         content: impl Fn() -> Vec<u8> + Send + 'static,
         durability: Durability,
     ) {
-        self.add(Step::ReplaceWith(disk, path, Content(Box::new(content)), durability));
+        let content = Content { make: Box::new(content), estimated_len };
+        self.add(Step::ReplaceWith(disk, path, content, durability));
     }
 
     /// Adds the replacement of small files of one directory, as [`replace_together`] does it.
@@ -277,6 +373,63 @@ impl DiskJob {
     pub fn run(&self) -> Result<(), JobError> {
         // Poisoning is harmless: a panic here comes from a disk call and leaves the steps intact.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        commit_to_journal(&mut [(self, &mut state)]);
+        self.run_steps(&mut state)
+    }
+
+    /// Runs jobs so that those which [share syncs](DiskJob::shares_syncs) need only one. Their owners get the results
+    /// from [`DiskJob::run`].
+    pub fn run_together(jobs: &[&DiskJob]) {
+        // A job that is locked is being run by its owner.
+        let mut locked: Vec<(&DiskJob, MutexGuard<'_, State>)> =
+            jobs.iter().filter_map(|job| Some((*job, job.state.try_lock().ok()?))).collect();
+        commit_to_journal(
+            &mut locked.iter_mut().map(|(job, state)| (*job, &mut **state)).collect::<Vec<_>>(),
+        );
+        locked.into_iter().for_each(|(job, mut state)| _ = job.run_steps(&mut state));
+        jobs.iter().for_each(|job| _ = job.run());
+    }
+
+    /// Whether the journal can do all of the job, so that it would not hold up others that run with it.
+    pub fn shares_syncs(&self) -> bool {
+        self.state.try_lock().is_ok_and(|state| {
+            matches!(&*state, State::Waiting(steps)
+                if self.journal_steps(steps).is_some_and(|(_, count)| count == steps.len()))
+        })
+    }
+
+    /// The disk whose journal can do all steps but the removals of files at the end, and how many that are.
+    fn journal_steps<'a>(&self, steps: &'a [Step]) -> Option<(&'a SharedDisk, usize)> {
+        let count = steps.iter().rposition(|step| !matches!(step, Step::RemoveFile(..)))? + 1;
+        let (mut journaled, mut total) = (None, 0_u64);
+        for step in steps.iter().take(count) {
+            let (disk, bytes) = step.journal_bytes(self.new_dir.as_deref())?;
+            (journaled, total) = (disk.journal().map(|_| disk), total.saturating_add(bytes));
+        }
+        Some((journaled.filter(|_| total <= MAX_JOB_BYTES)?, count))
+    }
+
+    /// Syncs the directories that were created on the way to a new one. They are shared with others, so
+    /// the journal does not take them.
+    fn sync_outer_dirs(&self, steps: &[Step]) -> bool {
+        let is_outer = |step: &&Step| {
+            let outermost = self.new_dir.as_deref().and_then(Path::parent).and_then(Path::parent);
+            matches!(step, Step::SyncDir(_, dir) if outermost.is_some_and(|it| it.starts_with(dir)))
+        };
+        steps.iter().filter(is_outer).all(|step| step.run(&self.gate).is_ok())
+    }
+
+    /// Adds the records of steps. Returns the files that they have staged.
+    fn add_records(&self, steps: &[Step], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
+        let mut staged = Vec::new();
+        self.gate.pass(|| {
+            self.new_dir.iter().try_for_each(|dir| commit.add_new_dir(dir, 1))?;
+            steps.iter().try_for_each(|step| step.add_records(commit, &mut staged))
+        })?;
+        Ok(staged)
+    }
+
+    fn run_steps(&self, state: &mut State) -> Result<(), JobError> {
         let steps = match &mut *state {
             State::Done(result) => return result.clone(),
             State::Stuck(_, error) => return Err(error.clone()),
@@ -319,11 +472,37 @@ impl DiskJob {
     }
 }
 
+/// Does with one commit the steps that the journal can do, and takes them off their jobs.
+fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
+    let (mut shared, mut taken): (Option<SharedDisk>, _) = (None, Vec::new());
+    for (job, state) in jobs {
+        if let State::Waiting(steps) = &mut **state
+            && let Some((disk, count)) = job.journal_steps(steps)
+            && Arc::ptr_eq(shared.get_or_insert_with(|| disk.clone()), disk)
+            && job.sync_outer_dirs(steps)
+        {
+            taken.push((*job, steps, count, None));
+        }
+    }
+    let Some(mut commit) = shared.as_ref().and_then(|disk| disk.journal()?.begin()) else { return };
+    for (job, steps, count, staged) in &mut taken {
+        *staged = commit.all_or_none(|commit| job.add_records(&steps[..*count], commit));
+    }
+    if !commit.sync() {
+        return;
+    }
+    for (job, steps, count, staged) in taken {
+        let Some(staged) = staged else { continue };
+        if job.gate.pass(|| staged.iter().try_for_each(|path| commit.rename_staged(path))).is_ok() {
+            steps.drain(..count);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::disk::{Fault, OpenMode, SimDisk};
-    use std::path::Path;
     use std::sync::Barrier;
 
     fn job(disk: &SimDisk) -> DiskJob {

@@ -2,7 +2,7 @@
 //!
 //! [`RealDisk`] is the operating system's file system; [`SimDisk`] is a deterministic model of one that loses
 //! unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at a chosen call. Crash tests
-//! run the stores on the model.
+//! run the stores on the model. [`JournaledDisk`] wraps either, and lets small [`DiskJob`]s share one sync.
 //!
 //! Callers rely on these guarantees only:
 //! * bytes written are durable after [`DiskFile::sync_data`] returned, not before;
@@ -12,6 +12,7 @@
 
 mod gate;
 mod job;
+mod journal;
 mod real;
 mod sim;
 
@@ -24,6 +25,8 @@ use std::sync::Arc;
 use nix::errno::Errno;
 
 pub use job::{DiskJob, JobError};
+pub(crate) use journal::CheckpointNeed;
+pub use journal::{JOURNAL_DIR, Journal, JournaledDisk, MAX_JOB_BYTES, Replayed};
 pub use real::RealDisk;
 pub use sim::{Fault, SimDisk, SyncCounts};
 
@@ -120,6 +123,11 @@ pub trait Disk: Debug + Send + Sync {
     /// Renames a file or directory, replacing a file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
+    /// Renames a directory whose content nobody needs any more.
+    fn discard(&self, dir: &Path, to: &Path) -> io::Result<()> {
+        self.rename(dir, to)
+    }
+
     /// Creates a hard link, which keeps the content when `from` is removed or replaced. Not every file system
     /// supports this.
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()>;
@@ -139,6 +147,11 @@ pub trait Disk: Debug + Send + Sync {
     /// The free space in bytes on the file system of `path`, if known.
     fn free_bytes(&self, path: &Path) -> Option<u64> {
         let _ = path;
+        None
+    }
+
+    /// The journal that [`DiskJob`]s on this disk can use, if any.
+    fn journal(&self) -> Option<&Journal> {
         None
     }
 
@@ -333,7 +346,7 @@ pub fn hide_dir(disk: &SharedDisk, dir: &Path, label: &OsStr) -> io::Result<Disk
         number += 1;
         hidden = parent.join(format!("{first}.{number}"));
     }
-    let is_hidden = disk.rename(dir, &hidden).is_ok();
+    let is_hidden = disk.discard(dir, &hidden).is_ok();
     if !is_hidden {
         // A job could remove the files of a successor with the same name.
         remove_dir_if_exists(disk.as_ref(), dir)?;

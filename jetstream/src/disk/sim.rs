@@ -459,11 +459,14 @@ impl SimDisk {
         for kept in kept_of_dir.values_mut() {
             *kept = state.below(*kept + 1);
         }
+        let mut lost_dirs: Vec<&Path> = Vec::new();
         for change in &journal {
             let kept = kept_of_dir.get_mut(change.dir()).expect("every directory was counted");
-            if *kept > 0 {
+            if *kept > 0 && !lost_dirs.iter().any(|lost| change.dir().starts_with(lost)) {
                 *kept -= 1;
                 apply_name(&mut state.durable_names, change);
+            } else if let NameChange::Link(path, Node::Dir) = change {
+                lost_dirs.push(path);
             }
         }
         // Entries below a directory that did not survive are unreachable.
@@ -516,6 +519,13 @@ impl SimDisk {
         *byte ^= mask;
         if let Some(byte) = inode.durable.get_mut(offset) {
             *byte ^= mask;
+        }
+        for change in &mut inode.pending {
+            if let Pending::Write { offset: start, data } = change
+                && let Some(byte) = offset.checked_sub(*start).and_then(|at| data.get_mut(at))
+            {
+                *byte ^= mask;
+            }
         }
         true
     }
@@ -605,9 +615,8 @@ impl DiskFile for SimFile {
         self.check(&state)?;
         let late = state.change_atomic()?;
         state.counts.files += 1;
-        let inode = &mut state.inodes[self.inode];
-        inode.pending.clear();
-        inode.durable.clone_from(&inode.current);
+        let Inode { pending, durable, .. } = &mut state.inodes[self.inode];
+        pending.drain(..).for_each(|change| apply(durable, &change));
         late.map_or(Ok(()), Err)
     }
 

@@ -39,6 +39,7 @@ mod group_commit;
 mod offline;
 mod random;
 mod requests;
+mod sync_counts;
 mod system;
 mod transfers;
 
@@ -151,6 +152,15 @@ impl Shard {
         let stored = StoredStreams::list(self.disk().as_ref(), &self.settings().store_dir, account);
         self.check_assets([account, stream, consumer], &stored)
     }
+}
+
+/// A disk with an open journal, as a server has it after its start.
+fn journaled(disk: &SimDisk) -> SharedDisk {
+    let disk = crate::disk::JournaledDisk::new(Arc::new(disk.clone()), settings().store_dir);
+    let journal = crate::disk::Disk::journal(&disk).expect("it has one");
+    assert!(!journal.recover(|| Ok(())).expect("the disk works").is_damaged);
+    journal.open();
+    Arc::new(disk)
 }
 
 impl Bench {

@@ -9,6 +9,7 @@ use super::timers::Asset;
 use super::{
     Host, Incoming, Job, Level, Requester, Shard, ShardMessage, StreamEntry, Target, Trace, Watcher,
 };
+use crate::disk::Journal;
 use crate::store::error::StoreError;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
@@ -175,6 +176,7 @@ impl Shard {
     /// Runs a bounded number of due timers; the rest stay due.
     pub fn tick(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.debug_check();
+        self.context(now, out).spawn_due_checkpoint();
         for id in self.commits.take_late(now) {
             self.with_stream(id, now, out, StreamEntry::sync_late);
         }
@@ -215,6 +217,7 @@ impl Shard {
     /// Starts making stored data durable. Replies that need not wait for the disk are sent at once.
     pub fn start_commit(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.debug_check();
+        self.context(now, out).spawn_due_checkpoint();
         let (vacated, hurried, dirty) = self.commits.take();
         for (dir, vacated) in vacated {
             self.context(now, out).sync_vacated(dir, vacated);
@@ -272,8 +275,10 @@ impl Shard {
         self.debug_check();
         self.jobs.finished(job.class());
         match job.take_outcome() {
-            Some(Outcome::Flushed(id)) => {
-                _ = self.with_stream(id, now, out, |it, cx| it.end_flush(id, cx))
+            Some(Outcome::Flushed(ids)) => {
+                for id in ids {
+                    self.with_stream(id, now, out, |it, cx| it.end_flush(id, cx));
+                }
             }
             Some(Outcome::Call(done)) => done(self, now, out),
             None => debug_assert!(false, "a job is finished once, after it has run"),
@@ -300,6 +305,9 @@ impl Shard {
             if let Err(failure) = job.run() {
                 out.log(Level::Warn, &format!("Could not stop {label}: {}", failure.error()));
             }
+        }
+        if let Some(Err(error)) = self.files.disk().journal().map(Journal::close) {
+            out.log(Level::Warn, &format!("Could not close the journal: {error}"));
         }
         self.leave(now, out);
     }

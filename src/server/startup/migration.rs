@@ -249,7 +249,7 @@ fn store(survey: &Survey, options: &Options, notes: &mut Notes) {
         }
     }
     if survey.has_journal {
-        let text = "a Go server does not read the RAFT journal; if the machine lost power or crashed while this \
+        let text = "a Go server does not read the journal; if the machine lost power or crashed while this \
                     server ran, or since it was killed, run `--recover` first";
         notes.add(Kind::WayBack, STORE_KEYS, text);
     }

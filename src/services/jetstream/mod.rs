@@ -68,6 +68,7 @@ pub struct Handle {
     failed: Mutex<Option<String>>,
     disabled: AtomicBool,
     syncs: Arc<Histogram>,
+    slow_syncs: timed_disk::SlowSyncs,
     /// Held until all workers have ended.
     lock: Mutex<Option<StoreLock>>,
     /// The shards whose workers have not ended, and the thread `jetstream-open`.
@@ -127,6 +128,7 @@ impl Handle {
             failed: Mutex::new(None),
             disabled: AtomicBool::new(false),
             syncs,
+            slow_syncs: Default::default(),
             lock: Mutex::new(lock),
             running: Mutex::new(inboxes.len() + 1),
             end: Condvar::new(),

@@ -4,7 +4,7 @@
 use super::settings::{self, StoreDir};
 use super::store_lock;
 use crate::base::config::options::Options;
-use cluster::raft::storage::JOURNAL_DIR;
+use jetstream::disk::JOURNAL_DIR;
 use jetstream::metadata::Metadata;
 use serde::Deserialize;
 use std::fs::{self, File};
@@ -24,7 +24,7 @@ pub struct Survey {
     pub stored_bytes: u64,
     /// Bytes that can still be written there, if the file system tells.
     pub free_bytes: Option<u64>,
-    /// Whether RAFT's journal has entries that the logs may lack; a Go server does not read it.
+    /// Whether there is a journal, whose records the files may lack; a Go server does not read it.
     pub has_journal: bool,
     /// The streams, by account and name.
     pub streams: Vec<StoredStream>,
@@ -72,13 +72,12 @@ impl Survey {
     pub fn of(options: &Options) -> Survey {
         let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
         let accounts = children(&dir);
-        let journal = |account: &PathBuf| account.join("_js_").join(JOURNAL_DIR);
         let free = dir.ancestors().find_map(settings::free_disk);
         Survey {
             used_by: store_lock::user(&dir),
             stored_bytes: u64::try_from(settings::stored_bytes(&dir)).unwrap_or(0),
             free_bytes: free.and_then(|bytes| u64::try_from(bytes).ok()),
-            has_journal: accounts.iter().any(|account| !children(&journal(account)).is_empty()),
+            has_journal: !children(&dir.join(JOURNAL_DIR)).is_empty(),
             streams: accounts.iter().flat_map(|account| streams(account)).collect(),
             dir,
         }

@@ -1,11 +1,17 @@
 //! A disk that counts how long it takes to make something durable.
 
-use crate::base::histogram::Histogram;
+use crate::base::histogram::{Histogram, Snapshot};
 use jetstream::disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, RealDisk};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// A mean time of syncs that leaves a client which waits for each reply fewer than 200 a second.
+const SLOW_SYNC: Duration = Duration::from_millis(5);
+/// How many syncs it takes to say so.
+const MIN_SYNCS: u64 = 1_000;
 
 /// The disk of the machine. What it measures are nanoseconds.
 #[derive(Debug)]
@@ -114,9 +120,41 @@ impl Disk for TimedDisk {
     }
 }
 
+/// Notices, once, that the disk is slow.
+#[derive(Default)]
+pub(super) struct SlowSyncs {
+    calls: AtomicU64,
+    is_reported: AtomicBool,
+}
+
+impl SlowSyncs {
+    /// Call this after each job. Returns the mean time of all syncs when that is first seen to be slow.
+    pub fn check(&self, syncs: &Histogram) -> Option<Duration> {
+        if !(self.calls.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(MIN_SYNCS) {
+            return None;
+        }
+        let Snapshot { count, sum, .. } = syncs.snapshot();
+        let mean = Duration::from_nanos(sum.checked_div(count)?);
+        (count >= MIN_SYNCS && mean > SLOW_SYNC && !self.is_reported.swap(true, Ordering::Relaxed))
+            .then_some(mean)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_disk_is_reported_once_and_a_fast_one_never() {
+        for (millis, expected) in [(4, vec![]), (6, vec![Duration::from_millis(6)])] {
+            let (syncs, slow) = (Histogram::new(1), SlowSyncs::default());
+            let reports = (0..3 * MIN_SYNCS).filter_map(|_| {
+                syncs.record(millis * 1_000_000);
+                slow.check(&syncs)
+            });
+            assert_eq!(reports.collect::<Vec<_>>(), expected);
+        }
+    }
 
     #[test]
     fn every_sync_is_counted_and_nothing_else() {

@@ -34,12 +34,13 @@ use crate::core::delivery::Kind;
 use crate::core::internal::{Client, Inbox, Publisher, Received, spawn_owner};
 use crate::core::message_trace::{self, Tracer};
 use crate::services::server::ServerServices;
+use cluster::raft::storage::StoredLogs;
 use cluster::raft::types::PeerId;
-use cluster::shard::{ServerShard, Shared, Work};
+use cluster::shard::{ServerShard, Shared, Work, recover_store};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api::level::API_LEVEL;
-use jetstream::disk::SharedDisk;
-use jetstream::shard::{Commit, Incoming, Secrets, Settings, Shard, Target, Trace};
+use jetstream::disk::{Journal, JournaledDisk, SharedDisk};
+use jetstream::shard::{Commit, Host, Incoming, Secrets, Settings, Shard, Target, Trace};
 use jetstream::store::RandomSource;
 use jetstream::util::clock::WallClock;
 use jetstream::util::cpu_yield::paced;
@@ -195,9 +196,18 @@ pub(super) fn start(
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.random_below(u64::MAX);
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
-    let disk: SharedDisk = Arc::new(TimedDisk::new(&syncs));
-    jetstream::disk::sync_store_dir(disk.as_ref(), &settings.store_dir)
-        .map_err(|error| StartError(format!("could not sync storage directory - {error}")))?;
+    let store_dir = settings.store_dir.clone();
+    let disk: SharedDisk =
+        Arc::new(JournaledDisk::new(Arc::new(TimedDisk::new(&syncs)), store_dir.clone()));
+    let logs = StoredLogs {
+        disk: disk.clone(),
+        store_dir,
+        keys: settings.keys.clone(),
+        secrets: secrets.clone(),
+    };
+    let recovered = recover_store(&logs)
+        .map_err(|error| StartError(format!("could not recover storage directory - {error}")))?;
+    disk.journal().into_iter().for_each(Journal::open);
     let clustered = settings.clustered.is_some();
     let engines =
         Shard::shards(settings::shards(&server.options()), &settings, &disk, &secrets, seed);
@@ -235,6 +245,9 @@ pub(super) fn start(
         }
     };
     let mut workers: Vec<Worker> = engines.into_iter().zip(inboxes).map(worker).collect();
+    if let Some(first) = workers.first_mut() {
+        first.drive(|_, _, out| recovered.iter().for_each(|(level, text)| out.log(*level, text)));
+    }
     recover(server, &mut workers).map_err(StartError)?;
     for (worker, inbox) in workers.into_iter().zip(inboxes) {
         let pool = Arc::new(WorkerPool { worker: Mutex::new(worker), inbox: inbox.clone() });
@@ -267,12 +280,8 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
             });
         }
     }
-    if let Some(settings) = settings::of_cluster(server, &server.options())
-        && let Some(first) = workers.first_mut()
-    {
-        let shared =
-            first.drive(|engine, time, out| Shared::open(engine.engine(), &settings, time, out));
-        let shared = shared.map_err(|error| error.to_string())?;
+    if let Some(settings) = settings::of_cluster(server, &server.options()) {
+        let shared = Shared::new(workers.len());
         for worker in &mut *workers {
             let (settings, shared, seed) =
                 (settings.clone(), shared.clone(), server.random_below(u64::MAX));
@@ -377,6 +386,7 @@ impl WorkerPool {
                 worker = self.worker.lock();
                 locked = worker.steps().start();
                 worker.in_jobs -= 1;
+                worker.report_slow_syncs();
                 worker.drive(|engine, time, out| {
                     out.turn_ends = Some(locked.wall + SLICE / 4);
                     engine.finish(job, time, out);
@@ -429,6 +439,17 @@ impl Worker {
 
     fn steps(&self) -> &StepTimer {
         &self.handle.shards[self.shard].steps
+    }
+
+    fn report_slow_syncs(&self) {
+        if let Some(mean) = self.handle.slow_syncs.check(&self.handle.syncs) {
+            self.publisher.server().log.noticef(format_args!(
+                "A sync of the store's disk takes {} ms on average, and a publish that is acknowledged \
+                 durably waits for one. Publish asynchronously or use a faster disk; for unreplicated \
+                 streams, `sync_interval: \"2m\"` acknowledges sooner and syncs later",
+                mean.as_millis()
+            ));
+        }
     }
 
     fn next_job(&mut self) -> Option<Work> {

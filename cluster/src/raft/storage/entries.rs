@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jetstream::config::{StorageType, StreamConfig};
+use jetstream::disk::DiskJob;
 use jetstream::metadata::Metadata;
 use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::store::file::{FileStore, FileStoreOptions};
@@ -17,7 +18,6 @@ use jetstream::store::{DiscardNewCheck, NewMessage, Store, StoreEffect};
 use jetstream::types::{StreamSequence, StreamState};
 use jetstream::util::time::Timestamp;
 
-use super::journal::Recorded;
 use super::location::LogLocation;
 use crate::raft::types::{Index, LogSummary, Position, Record};
 
@@ -61,23 +61,13 @@ pub(super) struct FoundEntries {
     follows: bool,
     /// The last entry of a log whose snapshot is lost, or (0, 0).
     pub headless: Position,
-}
-
-/// The result of [`Entries::find_tail`].
-pub(super) struct Tail {
-    /// The entries that continue the intact ones, to be appended after [`Entries::cut`].
-    pub entries: Vec<Arc<Record>>,
-    /// Where the log ends with them.
-    pub end: Position,
-    /// The journal lacks some of them, so a crash after the cut would lose those.
-    pub is_only_copy: bool,
     /// The store went further, but the next entry is unreadable. It may have been confirmed.
     pub is_incomplete: bool,
 }
 
 impl fmt::Debug for Entries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entries").field("home", &self.location).finish_non_exhaustive()
+        f.debug_struct("Entries").field("location", &self.location).finish_non_exhaustive()
     }
 }
 
@@ -175,32 +165,13 @@ impl Entries {
             && let Some(next) = self.read(log.last().index.next(), now)
             && log.push(&next.entry)
         {}
+        let end = log.last().index;
+        // A crash while a leader's snapshot was installed leaves entries of another history.
+        let is_obsolete = !follows && self.read(end.next(), now).is_some();
+        let is_incomplete = end < last && !is_obsolete;
         let last = if is_headless { self.read(last, now) } else { None };
         let headless = last.map(|last| last.entry.position()).unwrap_or_default();
-        Ok(FoundEntries { log, follows, headless })
-    }
-
-    /// Follows the log beyond its intact entries, through the journal and through the stored
-    /// entries behind the gaps that the journal fills. Changes nothing.
-    pub fn find_tail(
-        &mut self,
-        found: &FoundEntries,
-        recorded: &Recorded,
-        now: Timestamp,
-    ) -> StoreResult<Tail> {
-        let (mut end, last) = (found.log.last(), self.bounds(now)?.1);
-        // A crash while a leader's snapshot was installed leaves entries of another history.
-        let is_obsolete = !found.follows && self.read(end.index.next(), now).is_some();
-        let (mut entries, mut is_only_copy) = (Vec::new(), false);
-        loop {
-            let journaled = recorded.entry_after(end);
-            let stored = self.read(end.index.next(), now).filter(|it| it.entry.previous == end);
-            let Some(next) = stored.map(Arc::new).or_else(|| journaled.cloned()) else { break };
-            end = next.entry.position();
-            is_only_copy |= journaled.is_none_or(|it| it.entry.position() != end);
-            entries.push(next);
-        }
-        Ok(Tail { entries, end, is_only_copy, is_incomplete: end.index < last && !is_obsolete })
+        Ok(FoundEntries { log, follows, headless, is_incomplete })
     }
 
     /// Removes everything that is not part of the log that was found.
@@ -290,12 +261,12 @@ impl Entries {
         self.call(now, |store| store.compact(upto)).map(|_| ())
     }
 
-    /// Hands buffered entries to the operating system, where they survive the end of the process.
-    pub fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
+    /// The job that does the waiting of the next [`Entries::sync`], if there is any.
+    pub fn start_sync(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.store.is_none() {
-            return Ok(());
+            return Ok(None);
         }
-        self.call(now, |store| store.flush())
+        self.call(now, |store| store.start_sync())
     }
 
     /// Makes everything durable.

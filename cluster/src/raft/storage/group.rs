@@ -1,19 +1,19 @@
 //! The files of one group: applying the engine's writes to them, and recovering from them at start.
 
+use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jetstream::config::StorageType;
-use jetstream::disk::remove_dir_if_exists;
+use jetstream::disk::{DiskJob, remove_dir_if_exists};
 use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::store::file::disk_error;
 use jetstream::util::time::Timestamp;
 
 use super::LogOptions;
 use super::entries::{self, Entries};
-use super::journal::{Frame, Lease, Recorded};
 use super::location::LogLocation;
 use super::mark::MarkFile;
 use super::snapshots::SnapshotFiles;
@@ -21,10 +21,6 @@ use super::votes::{Content, VoteFiles};
 use crate::raft::types::{
     Condition, Damage, Found, HardState, Index, LogRead, LogWrite, Position, Record, Recovered,
 };
-
-/// How long a log may rely on the journal. With one second, the syncs of 1,000 busy logs took most
-/// of the disk's time. The journal's size does not depend on this: a full part recalls its leases.
-const LEASE_WITHIN: Duration = Duration::from_secs(16);
 
 /// The files of one group. Every call may wait for the disk.
 #[derive(Debug)]
@@ -38,16 +34,25 @@ pub(super) struct GroupFiles {
     mark: MarkFile,
     /// The position of the last entry, or the snapshot's.
     end: Position,
-    /// Parts of the journal that this log still needs.
-    leases: Vec<Arc<Lease>>,
-    /// When the log took the first of these leases.
-    leased_at: Timestamp,
+}
+
+/// The jobs that make a group's writes durable.
+pub(super) struct PendingSync {
+    entries: Option<Arc<DiskJob>>,
+    votes: Option<DiskJob>,
+}
+
+impl PendingSync {
+    /// The entries come first: their first job makes the group's directory durable.
+    pub fn jobs(&self) -> impl Iterator<Item = &DiskJob> {
+        self.entries.as_deref().into_iter().chain(&self.votes)
+    }
 }
 
 /// How much maintenance a group's files still need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rest {
-    /// The journal is needed, or the mark is behind.
+    /// The mark is behind.
     Unsettled,
     /// Everything is synced, but the store is still open.
     Open,
@@ -58,30 +63,9 @@ pub(super) enum Rest {
 impl GroupFiles {
     /// Opens a group's directory, or makes it. What is damaged is cut off, and the damage noted.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupFiles, Recovered)> {
-        let (mut files, recovered, _) = GroupFiles::open_with(options, &Recorded::default(), now)?;
-        // A log in memory is lost with every restart, and a new member has nothing to lose.
-        if recovered.condition != Condition::Sound
-            && recovered.hard_state != HardState::default()
-            && files.location.storage == StorageType::File
-        {
-            files
-                .entries
-                .warn("the log may lack confirmed entries, and needs a leader to repair it");
-        }
-        Ok((files, recovered))
-    }
-
-    /// As [`GroupFiles::open`], with what the journal has of the group. Also returns the number
-    /// of entries appended.
-    fn open_with(
-        options: LogOptions,
-        recorded: &Recorded,
-        now: Timestamp,
-    ) -> StoreResult<(GroupFiles, Recovered, usize)> {
+        let (location, is_kept) =
+            (LogLocation::new(&options), options.storage == StorageType::File);
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
-        let LogOptions { disk, dir, group, storage, keys, secrets, .. } = options;
-        let location = Arc::new(LogLocation { disk, dir, group, storage, keys, secrets });
-        let is_kept = storage == StorageType::File;
         let mut entries = Entries::open(&location, metadata, now)?;
         if !is_kept {
             prepare_memory_group(&location)
@@ -91,124 +75,90 @@ impl GroupFiles {
         let mark = MarkFile::open(&location);
         let (snapshots, found) = SnapshotFiles::open(&location)?;
         let start = snapshots.last();
-        // Make the directory durable before any vote or entry is stored in it.
-        entries.sync(now)?;
         let found_entries = entries.find(start, now)?;
         let end = found_entries.log.last();
-        let tail = entries.find_tail(&found_entries, recorded, now)?;
         let mut promised = votes.content().clone();
-        promised.hard_state = latest(promised.hard_state, recorded.hard_state);
         let has_voted = promised.hard_state.is_some();
         let mut hard_state = promised.hard_state.unwrap_or_default();
         if hard_state.term < end.term {
             hard_state = HardState { term: end.term, vote: None };
         }
         let was_used = was_member || end > Position::START || mark.marked() > Position::START;
-        let votes_lost = (!has_voted && was_used) || recorded.is_damaged;
+        let votes_lost = !has_voted && was_used;
         let mut reached = found_entries.headless.max(found.damaged.unwrap_or_default());
         // A mark with a term that the member never saw is left over from an earlier use of this directory.
         if votes_lost || mark.marked().term <= hard_state.term {
             reached = reached.max(mark.marked());
         }
-        // The mark also covers entries that were durable only in the journal.
-        let log_lost = tail.is_incomplete || reached > tail.end || (has_voted && !is_kept);
+        let log_lost = found_entries.is_incomplete || reached > end || (has_voted && !is_kept);
         if votes_lost || log_lost {
             promised.condition = promised.condition.with(Damage { mark: reached, votes_lost });
         }
         promised.peers = promised.peers.or(bootstrap);
         let members = found.snapshot.map(|snapshot| snapshot.peers).or(promised.peers.clone());
         let committed_peers = promised.peers.clone().unwrap_or_default().peers;
-        let (condition, leases) = (promised.condition, Vec::new());
-        if tail.is_only_copy {
-            promised.condition = condition.with(Damage { mark: tail.end, votes_lost: false });
-        }
-        let mut files = GroupFiles {
-            location,
-            entries,
-            snapshots,
-            votes,
-            promised,
-            mark,
-            end,
-            leases,
-            leased_at: now,
-        };
+        let condition = promised.condition;
+        let mut files = GroupFiles { location, entries, snapshots, votes, promised, mark, end };
         // Record the damage before truncation removes the evidence.
-        files.keep_promises()?;
+        files.sync(now)?;
         files.entries.cut(&found_entries, now)?;
-        let mut log = found_entries.log;
-        for record in &tail.entries {
-            files.append(record, now)?;
-            log.push(&record.entry);
-        }
-        files.entries.sync(now)?;
-        files.promised.condition = condition;
-        files.keep_promises()?;
+        files.sync(now)?;
         files.entries.rest();
-        let peers = members.unwrap_or_default();
+        // A log in memory is lost with every restart, and a new member has nothing to lose.
+        if condition != Condition::Sound && hard_state != HardState::default() && is_kept {
+            files
+                .entries
+                .warn("the log may lack confirmed entries, and needs a leader to repair it");
+        }
+        let (peers, log) = (members.unwrap_or_default(), found_entries.log);
         Ok((
             files,
             Recovered { hard_state, peers, committed_peers, snapshot: start, log, condition },
-            tail.entries.len(),
         ))
     }
 
-    /// Replays the journal's records into a closed group. Returns the number of entries appended.
-    pub fn take_over(
-        options: LogOptions,
-        recorded: &Recorded,
-        now: Timestamp,
-    ) -> StoreResult<usize> {
-        GroupFiles::open_with(options, recorded, now).map(|(.., taken)| taken)
+    /// Records in the directory of a closed group that it may lack entries and votes.
+    pub fn mark_damaged(options: LogOptions) -> StoreResult<()> {
+        let location = LogLocation::new(&options);
+        let mut votes = VoteFiles::open(&location)?;
+        let damage = Damage { mark: MarkFile::open(&location).marked(), votes_lost: true };
+        let content = votes.content().clone();
+        votes.write(Content { condition: content.condition.with(damage), ..content })
     }
 
-    /// Performs a write. Entries, terms and votes become durable with the next [`GroupFiles::sync`], or when the
-    /// journal has synced `shared`; all other writes are durable on return.
-    pub fn carry_out(
+    /// Takes writes off the front of `writes` and performs them, up to one that must wait until those
+    /// before it are durable. Run the returned jobs, then call [`GroupFiles::end_sync`].
+    pub fn write(
         &mut self,
-        write: &LogWrite,
-        shared: Option<&mut Frame>,
+        writes: &mut VecDeque<LogWrite>,
         now: Timestamp,
-    ) -> StoreResult<()> {
-        if let LogWrite::HardState(state) = write {
-            self.promised.hard_state = Some(*state);
-            return shared
-                .map_or(Ok(()), |frame| frame.add_hard_state(&self.location.group, state));
+    ) -> StoreResult<PendingSync> {
+        while let Some(write) = writes.front() {
+            match write {
+                LogWrite::HardState(state) => self.promised.hard_state = Some(*state),
+                LogWrite::Peers(peers) => self.promised.peers = Some(peers.clone()),
+                LogWrite::Condition(condition) => self.promised.condition = *condition,
+                // The log must never have a term that `tav.idx` does not know.
+                _ if self.promised != *self.votes.content() => break,
+                LogWrite::Append(record) => self.append(record, now)?,
+                LogWrite::Truncate(last) => self.truncate(*last, now)?,
+                LogWrite::Install(snapshot) => {
+                    entries::check(snapshot.last.index)?;
+                    self.snapshots.write(snapshot)?;
+                    self.entries.begin_after(snapshot.last.index, now)?;
+                    self.end = snapshot.last;
+                }
+                LogWrite::Compact(snapshot) => {
+                    self.snapshots.write(snapshot)?;
+                    self.entries.compact(snapshot.last.index, now)?;
+                }
+            }
+            writes.pop_front();
         }
-        if let (LogWrite::Append(record), Some(frame)) = (write, shared) {
-            frame.add_entry(&self.location.group, record)?;
-            return self.append(record, now);
-        }
-        // The log must never have a term that `tav.idx` does not know.
-        self.keep_promises()?;
-        match write {
-            LogWrite::HardState(_) => Ok(()),
-            LogWrite::Append(record) => self.append(record, now),
-            LogWrite::Peers(peers) => {
-                self.promised.peers = Some(peers.clone());
-                self.keep_promises()
-            }
-            LogWrite::Condition(condition) => {
-                self.promised.condition = *condition;
-                self.keep_promises()
-            }
-            LogWrite::Truncate(last) => self.truncate(*last, now),
-            LogWrite::Install(snapshot) => {
-                entries::check(snapshot.last.index)?;
-                self.snapshots.write(snapshot)?;
-                self.entries.begin_after(snapshot.last.index, now)?;
-                self.end = snapshot.last;
-                Ok(())
-            }
-            LogWrite::Compact(snapshot) => {
-                self.snapshots.write(snapshot)?;
-                self.entries.compact(snapshot.last.index, now)
-            }
-        }
+        self.start_sync(now)
     }
 
-    /// Appends an entry.
-    pub fn append(&mut self, record: &Record, now: Timestamp) -> StoreResult<()> {
+    fn append(&mut self, record: &Record, now: Timestamp) -> StoreResult<()> {
         self.entries.append(record, now)?;
         self.end = record.entry.position();
         Ok(())
@@ -239,51 +189,21 @@ impl GroupFiles {
         self.entries.truncate(last, now)
     }
 
-    fn keep_promises(&mut self) -> StoreResult<()> {
-        if self.promised == *self.votes.content() {
-            return Ok(());
-        }
-        self.votes.write(self.promised.clone())
+    fn start_sync(&mut self, now: Timestamp) -> StoreResult<PendingSync> {
+        let entries = self.entries.start_sync(now)?;
+        Ok(PendingSync { entries, votes: self.votes.start_write(&self.promised) })
     }
 
-    /// Makes everything durable in the group's own files.
-    pub fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.keep_promises()?;
-        self.entries.sync(now)
+    /// Makes everything durable, with what the jobs have left to do.
+    pub fn end_sync(&mut self, sync: PendingSync, now: Timestamp) -> StoreResult<()> {
+        self.entries.sync(now)?;
+        sync.votes.map_or(Ok(()), |job| self.votes.end_write(&job, self.promised.clone()))
     }
 
-    /// Writes what the journal has synced to the group's own files too, without a sync. A Go server
-    /// reads only these, and must find everything after this process was killed.
-    pub fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
-        if let Some(state) = self.promised.hard_state {
-            self.votes.write_unsynced(state)?;
-        }
-        self.entries.flush(now)
-    }
-
-    /// Relies on the journal for what was written last.
-    pub fn lean_on(&mut self, lease: &Arc<Lease>, now: Timestamp) {
-        if self.leases.is_empty() {
-            self.leased_at = now;
-        }
-        if self.leases.last().is_none_or(|held| !Arc::ptr_eq(held, lease)) {
-            lease.take();
-            self.leases.push(lease.clone());
-        }
-    }
-
-    /// Whether the log may go on relying on the journal instead of syncing its own files.
-    pub fn may_keep_leases(&self, now: Timestamp) -> bool {
-        let until = self.leased_at.saturating_add(self.staggered(LEASE_WITHIN));
-        !self.leases.is_empty()
-            && (self.leased_at..until).contains(&now)
-            && !self.leases.iter().any(|lease| lease.is_recalled())
-    }
-
-    /// Records that the log is durable up to its end, in its own files or in the journal.
-    pub fn write_mark(&mut self) {
-        // Without a mark, a later loss goes unnoticed. That is no reason to stop the group.
-        let _ = self.mark.write(self.end);
+    fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
+        let sync = self.start_sync(now)?;
+        DiskJob::run_together(&sync.jobs().collect::<Vec<_>>());
+        self.end_sync(sync, now)
     }
 
     /// A time between half of `longest` and `longest` that differs from group to group, so that
@@ -295,20 +215,19 @@ impl GroupFiles {
     /// What [`GroupFiles::settle`] has to do, and how soon.
     pub fn rest(&self) -> Rest {
         match () {
-            () if !self.leases.is_empty() || self.mark.marked() != self.end => Rest::Unsettled,
+            () if self.mark.marked() != self.end => Rest::Unsettled,
             () if !self.entries.is_closed() => Rest::Open,
             () => Rest::Closed,
         }
     }
 
-    /// Syncs, writes the mark and returns the journal leases. If that is already done, closes the store.
+    /// Writes the mark, when everything is durable. If that is already done, closes the store.
     pub fn settle(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.rest() != Rest::Unsettled {
             return self.entries.close(now);
         }
-        self.sync(now)?;
-        self.leases.drain(..).for_each(|lease| lease.give_back());
-        self.write_mark();
+        // Without a mark, a later loss goes unnoticed. That is no reason to stop the group.
+        let _ = self.mark.write(self.end);
         self.entries.rest();
         Ok(())
     }
@@ -333,8 +252,7 @@ impl GroupFiles {
     }
 
     /// Removes the group's directory.
-    pub fn delete(mut self: Box<Self>) -> StoreResult<()> {
-        self.leases.drain(..).for_each(|lease| lease.give_back());
+    pub fn delete(self: Box<Self>) -> StoreResult<()> {
         let LogLocation { disk, dir, .. } = &*self.location;
         remove_dir_if_exists(disk.as_ref(), dir)
             .and_then(|_| dir.parent().map_or(Ok(()), |above| disk.sync_dir(above)))
@@ -350,13 +268,6 @@ impl GroupFiles {
     pub fn take_warnings(&mut self) -> Vec<String> {
         self.entries.take_warnings()
     }
-}
-
-/// Of two terms with their votes, the later one; in the same term, the one with a vote. If both
-/// have one, the journal's: an unsynced write of `tav.idx` may be torn.
-fn latest(known: Option<HardState>, recorded: Option<HardState>) -> Option<HardState> {
-    let rank = |state: &HardState| (state.term, state.vote.is_some());
-    [known, recorded].into_iter().flatten().max_by_key(rank)
 }
 
 /// A group in memory has a directory for term, vote and members. Its snapshots went with its log.

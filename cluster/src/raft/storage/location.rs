@@ -2,11 +2,14 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use jetstream::config::StorageType;
 use jetstream::disk::SharedDisk;
 use jetstream::shard::{Keys, Secrets};
 use xxhash_rust::xxh64::xxh64;
+
+use super::LogOptions;
 
 /// The location and storage settings of a group. Kept small, because even idle groups have one.
 pub(super) struct LogLocation {
@@ -21,11 +24,16 @@ pub(super) struct LogLocation {
 
 impl fmt::Debug for LogLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Home").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("LogLocation").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 
 impl LogLocation {
+    pub fn new(options: &LogOptions) -> Arc<LogLocation> {
+        let LogOptions { disk, dir, group, storage, keys, secrets, .. } = options.clone();
+        Arc::new(LogLocation { disk, dir, group, storage, keys, secrets })
+    }
+
     /// Keeps the checksums of different groups apart, so that no file is taken for another group's.
     pub fn seed(&self) -> u64 {
         xxh64(self.group.as_bytes(), 0)

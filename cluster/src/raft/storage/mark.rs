@@ -1,5 +1,4 @@
-//! `mark.idx`: the last position known to be synced, in the log's own files or in the journal. The
-//! reference does not have this file.
+//! `mark.idx`: the last position known to be durable. The reference does not have this file.
 //!
 //! ```text
 //! two slots of 32 bytes: 0 number · 8 term · 16 index · 24 XXH64 of what is before

@@ -5,7 +5,8 @@
 //! [`GroupLog::finish`] takes the files back and reports what is durable. So a leader sends an entry while it syncs
 //! it, and writes that arrive meanwhile share the next sync.
 //!
-//! When the jobs of many groups wait, a [`Journal`] runs them together with one sync.
+//! When the jobs of many groups wait, [`LogJob::run_together`] lets them share a sync of the store's
+//! [journal](jetstream::disk::Journal).
 //!
 //! A group's directory, which a Go server can take over and give back:
 //!
@@ -19,26 +20,26 @@
 //!
 //! We assume that synced data either survives a crash or is detectably damaged. Checksums on entries, snapshots and
 //! our own files detect damage. A member marks its votes as empty if its log ends below the mark, or
-//! at an unreadable entry that the journal does not have. Only a last write that ends early, or in
+//! at an unreadable entry. Only a last write that ends early, or in
 //! zeros, counts as torn and so as never confirmed.
 
 mod entries;
 mod group;
-mod journal;
 mod location;
 mod mark;
+mod recovery;
 mod snapshots;
 #[cfg(test)]
 mod tests;
 mod votes;
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use jetstream::config::StorageType;
-use jetstream::disk::SharedDisk;
+use jetstream::disk::{DiskJob, MAX_JOB_BYTES, SharedDisk};
 use jetstream::metadata::Metadata;
 use jetstream::shard::{Keys, Secrets};
 use jetstream::store::error::{StoreError, StoreResult};
@@ -49,8 +50,7 @@ use jetstream::util::time::Timestamp;
 use self::group::{GroupFiles, Rest};
 use super::types::{LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId};
 
-pub use self::journal::{DIR as JOURNAL_DIR, Journal, JournalOptions};
-use self::journal::{Frame, Lease};
+pub use self::recovery::{LOGS_DIR, StoredLogs};
 
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
@@ -170,23 +170,16 @@ impl GroupLog {
     pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
         // Also after the clock was set back.
         let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > CLOSE_AFTER;
-        let maintenance = match self.files.as_ref()? {
-            _ if !self.settle_at.is_some_and(is_due) => Maintenance::None,
-            files if files.may_keep_leases(now) => Maintenance::Mark,
-            _ => Maintenance::Settle,
-        };
-        self.begin_with(now, maintenance)
+        self.begin_with(now, self.settle_at.is_some_and(is_due))
     }
 
-    /// As [`GroupLog::begin`], for the last job before a clean stop: the log needs no journal after
-    /// it.
+    /// As [`GroupLog::begin`], for the last job before a clean stop, which also writes the mark.
     pub fn begin_last(&mut self, now: Timestamp) -> Option<LogJob> {
-        let is_unsettled = self.settle_at.is_some() || !self.writes.is_empty();
-        self.begin_with(now, if is_unsettled { Maintenance::Settle } else { Maintenance::None })
+        self.begin_with(now, self.settle_at.is_some() || !self.writes.is_empty())
     }
 
-    fn begin_with(&mut self, now: Timestamp, maintenance: Maintenance) -> Option<LogJob> {
-        if self.writes.is_empty() && self.reads.is_empty() && maintenance == Maintenance::None {
+    fn begin_with(&mut self, now: Timestamp, settles: bool) -> Option<LogJob> {
+        if self.writes.is_empty() && self.reads.is_empty() && !settles {
             return None;
         }
         let files = self.files.take()?;
@@ -199,24 +192,23 @@ impl GroupLog {
         }
         Some(LogJob {
             files,
-            writes: std::mem::take(&mut self.writes),
+            through: (!self.writes.is_empty()).then_some(self.taken),
+            writes: std::mem::take(&mut self.writes).into(),
             reads: std::mem::take(&mut self.reads),
-            through: self.taken,
             now,
-            maintenance,
+            settles,
             written: Ok(()),
-            is_shared: false,
             events: Vec::new(),
         })
     }
 
     /// Takes the files back from a completed job and returns its events.
     pub fn finish(&mut self, job: LogJob) -> Vec<LogEvent> {
-        let LogJob { mut files, written, events, maintenance, now, .. } = job;
+        let LogJob { mut files, written, events, settles, now, .. } = job;
         self.warnings.extend(files.take_warnings());
         match written {
             Ok(()) => {
-                let before = self.settle_at.filter(|_| maintenance == Maintenance::None);
+                let before = self.settle_at.filter(|_| !settles);
                 self.settle_at = settle_at(&files, before, now);
                 if let Some(state) = files.state() {
                     self.state = state;
@@ -273,101 +265,76 @@ fn settle_at(files: &GroupFiles, before: Option<Timestamp>, now: Timestamp) -> O
     Some(before.map_or(due, |before| before.min(due)))
 }
 
-/// What a job does besides its writes and reads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Maintenance {
-    None,
-    /// Writes the mark. The log goes on relying on the journal.
-    Mark,
-    /// Syncs the log's own files, writes the mark and returns the leases; closes an idle log.
-    Settle,
-}
-
 /// Writes and reads of one group, with its files. Waits for the disk when run.
 #[derive(Debug)]
 pub struct LogJob {
     files: Box<GroupFiles>,
-    writes: Vec<LogWrite>,
+    /// Those that are still to be done.
+    writes: VecDeque<LogWrite>,
     reads: Vec<LogRead>,
-    /// The last write it includes.
-    through: WriteId,
+    /// The last write it includes, if any.
+    through: Option<WriteId>,
     now: Timestamp,
-    maintenance: Maintenance,
+    /// It also writes the mark, or closes an idle log.
+    settles: bool,
     written: StoreResult<()>,
-    /// The job's writes are synced through the journal.
-    is_shared: bool,
     events: Vec<LogEvent>,
 }
 
 impl LogJob {
-    /// Whether it is better run together with others by a [`Journal`]: it writes little, and a sync
-    /// is most of what it costs.
+    /// Whether it is better run together with others: it writes little, and so would not hold them up.
     pub fn shares_syncs(&self) -> bool {
-        let is_small =
-            |write: &LogWrite| matches!(write, LogWrite::Append(_) | LogWrite::HardState(_));
-        self.maintenance != Maintenance::Settle
-            && !self.writes.is_empty()
-            && self.writes.iter().all(is_small)
+        let bytes = |write: &LogWrite| match write {
+            LogWrite::Append(record) => {
+                Some(record.entry.entries.iter().map(|entry| entry.data.len() as u64).sum())
+            }
+            LogWrite::HardState(_) | LogWrite::Peers(_) | LogWrite::Condition(_) => Some(0),
+            LogWrite::Truncate(_) | LogWrite::Install(_) | LogWrite::Compact(_) => None,
+        };
+        let total: Option<u64> = self.writes.iter().map(bytes).sum();
+        let closes = self.settles && self.files.rest() != Rest::Unsettled;
+        let only_reads = self.writes.is_empty() && !self.reads.is_empty();
+        // The other half is for the headers of entries and records.
+        total.is_some_and(|total| total <= MAX_JOB_BYTES / 2) && !closes && !only_reads
     }
 
-    /// Whether it syncs or reads the log's own files, and so would hold up jobs that share a sync.
-    pub fn waits_for_own_files(&self) -> bool {
-        let only_marks = self.maintenance == Maintenance::Mark
-            && self.writes.is_empty()
-            && self.reads.is_empty();
-        !self.shares_syncs() && !only_marks
-    }
-
-    /// Runs the job and syncs the log's own files.
+    /// Runs the job.
     pub fn run(&mut self) {
-        let (files, now) = (&mut self.files, self.now);
-        self.written =
-            self.writes.iter().try_for_each(|write| files.carry_out(write, None, now)).and_then(
-                |()| match (self.maintenance == Maintenance::Settle, self.writes.is_empty()) {
-                    (true, _) => files.settle(now),
-                    (false, true) => Ok(()),
-                    (false, false) => files.sync(now),
-                },
-            );
-        self.conclude();
+        LogJob::run_together(&mut [self]);
     }
 
-    /// Does the writes, but leaves the sync to the journal, which gets `frame`.
-    fn write_shared(&mut self, frame: &mut Frame) {
-        let (files, now) = (&mut self.files, self.now);
-        let mut writes = self.writes.iter();
-        self.written = writes.try_for_each(|write| files.carry_out(write, Some(frame), now));
-        self.is_shared = true;
-    }
-
-    /// Takes a lease on the journal part that holds the job's writes, if any.
-    fn lean_on(&mut self, lease: Option<&Arc<Lease>>) {
-        if let (true, Ok(()), Some(lease)) = (self.is_shared, &self.written, lease) {
-            self.files.lean_on(lease, self.now);
+    /// Runs jobs so that they share their syncs: one, or two where an entry follows a vote.
+    pub fn run_together(jobs: &mut [&mut LogJob]) {
+        while jobs.iter().any(|job| job.has_writes()) {
+            let mut syncs = Vec::new();
+            for job in jobs.iter_mut().filter(|job| job.has_writes()) {
+                match job.files.write(&mut job.writes, job.now) {
+                    Ok(sync) => syncs.push((job, sync)),
+                    Err(error) => job.written = Err(error),
+                }
+            }
+            DiskJob::run_together(&syncs.iter().flat_map(|(_, it)| it.jobs()).collect::<Vec<_>>());
+            for (job, sync) in syncs {
+                job.written = job.files.end_sync(sync, job.now);
+            }
         }
+        jobs.iter_mut().for_each(|job| job.conclude());
     }
 
-    /// Completes a journaled job. If the journal write failed, syncs the log's own files instead.
-    fn conclude_shared(&mut self, is_in_journal: bool) {
-        if self.written.is_ok() {
-            let (files, now) = (&mut self.files, self.now);
-            self.written = if is_in_journal { files.flush(now) } else { files.sync(now) };
-        }
-        self.conclude();
+    fn has_writes(&self) -> bool {
+        self.written.is_ok() && !self.writes.is_empty()
     }
 
-    /// Reports the sync or failure, and runs the reads.
+    /// Settles the log if that is due, reports the sync or failure, and runs the reads.
     fn conclude(&mut self) {
+        if self.settles && self.written.is_ok() {
+            self.written = self.files.settle(self.now);
+        }
         if let Err(error) = &self.written {
             self.events.push(LogEvent::Failed(error.to_string()));
             return;
         }
-        if self.maintenance == Maintenance::Mark {
-            self.files.write_mark();
-        }
-        if !self.writes.is_empty() {
-            self.events.push(LogEvent::Synced(self.through));
-        }
+        self.events.extend(self.through.map(LogEvent::Synced));
         for read in std::mem::take(&mut self.reads) {
             let found = self.files.read(&read, self.now);
             self.events.push(LogEvent::Read(LogReadOutcome { read, found }));

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use jetstream::disk::{Durability, remove_file_if_exists};
+use jetstream::disk::{DiskJob, remove_file_if_exists};
 use jetstream::store::error::StoreResult;
 use jetstream::store::file::disk_error;
 use jetstream::store::file::record::{CHECKSUM_LEN, NamedHash};
@@ -123,22 +123,17 @@ impl SnapshotFiles {
         content.extend_from_slice(&head);
         content.extend_from_slice(&snapshot.data);
         content.extend_from_slice(&self.hash().sum(&content));
-        let path = self.path(snapshot.last);
-        self.make_dir()
-            .and_then(|()| self.location.disk.write_atomic(&path, &content, Durability::Synced))
-            .map_err(|error| disk_error("write", &path, &error))?;
+        let (disk, dir, mut job) = (&self.location.disk, self.dir(), DiskJob::default());
+        if !disk.exists(&dir) {
+            disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
+            job.creates(dir.clone());
+            job.sync_dir(disk.clone(), self.location.dir.clone());
+        }
+        job.replace_together(disk.clone(), dir, vec![(self.path(snapshot.last), content)]);
+        job.run().map_err(|failure| disk_error("write", &failure.path, &failure.error()))?;
         self.last = snapshot.last;
         self.remove_all_but(snapshot.last);
         Ok(())
-    }
-
-    fn make_dir(&self) -> io::Result<()> {
-        let (disk, dir) = (&self.location.disk, self.dir());
-        if disk.exists(&dir) {
-            return Ok(());
-        }
-        disk.create_dir_all(&dir)?;
-        disk.sync_dir(&self.location.dir)
     }
 
     /// Removes every snapshot. It is durable when this returns.

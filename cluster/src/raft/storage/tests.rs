@@ -38,10 +38,6 @@ pub(super) fn secrets() -> Secrets {
     Arc::new(move || Box::new(Counter(next.fetch_add(1, Ordering::Relaxed))))
 }
 
-pub(super) fn spread() -> jetstream::shard::ParallelFor {
-    Arc::new(|count, call| (0..count).for_each(call))
-}
-
 pub(super) fn peer(number: u8) -> PeerId {
     PeerId([b'p', b'e', b'e', b'r', b'-', b'0', b'0', b'0' + number])
 }

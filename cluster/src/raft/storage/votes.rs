@@ -17,7 +17,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::BufMut;
-use jetstream::disk::{OpenMode, replace_together};
+use jetstream::disk::DiskJob;
 use jetstream::store::error::StoreResult;
 use jetstream::store::file::disk_error;
 use xxhash_rust::xxh64::xxh64;
@@ -34,8 +34,6 @@ const VOTES_LOST: u8 = 2;
 pub(super) struct VoteFiles {
     location: Arc<LogLocation>,
     content: Content,
-    /// What [`VoteFiles::write_unsynced`] has put into `tav.idx` since.
-    unsynced: Option<HardState>,
 }
 
 /// What the files say.
@@ -55,8 +53,7 @@ impl VoteFiles {
     /// # Errors
     /// A file that is there and cannot be read now.
     pub fn open(location: &Arc<LogLocation>) -> StoreResult<VoteFiles> {
-        let mut files =
-            VoteFiles { location: location.clone(), content: Content::default(), unsynced: None };
+        let mut files = VoteFiles { location: location.clone(), content: Content::default() };
         let copy = files.read("checked.idx")?;
         let is_copied = copy.is_some();
         let copy = copy.and_then(|copy| decode(&copy, location.seed()));
@@ -75,7 +72,7 @@ impl VoteFiles {
             condition,
         };
         files.content = Content {
-            // One that is ahead of its copy may be unsynced, so both are written again.
+            // If the two differ, both are written again.
             hard_state: term_and_vote.filter(|_| !is_copied || term_and_vote == copy.hard_state),
             peers: peers.and_then(|peers| PeerState::decode(&peers).ok()),
             condition,
@@ -101,11 +98,16 @@ impl VoteFiles {
 
     /// Replaces the files whose content changes. It is durable when this returns.
     pub fn write(&mut self, content: Content) -> StoreResult<()> {
-        if content == self.content {
-            return Ok(());
+        self.start_write(&content).map_or(Ok(()), |job| self.end_write(&job, content))
+    }
+
+    /// The job that replaces the files whose content changes, if any does.
+    pub fn start_write(&self, content: &Content) -> Option<DiskJob> {
+        if *content == self.content {
+            return None;
         }
         let LogLocation { disk, dir, .. } = &*self.location;
-        let mut files = vec![(dir.join("checked.idx"), encode(&content, self.location.seed()))];
+        let mut files = vec![(dir.join("checked.idx"), encode(content, self.location.seed()))];
         if content.hard_state != self.content.hard_state {
             let state = content.hard_state.unwrap_or_default();
             files.push((dir.join("tav.idx"), state.encode()));
@@ -114,25 +116,15 @@ impl VoteFiles {
             let peers = content.peers.clone().unwrap_or_default();
             files.push((dir.join("peers.idx"), peers.encode()));
         }
-        replace_together(disk.as_ref(), dir, &files)
-            .map_err(|error| disk_error("write", dir, &error))?;
-        (self.content, self.unsynced) = (content, None);
-        Ok(())
+        let mut job = DiskJob::default();
+        job.replace_together(disk.clone(), dir.clone(), files);
+        Some(job)
     }
 
-    /// Overwrites `tav.idx` without a sync, with a term and vote that the journal has made durable.
-    /// In place, because a power loss may leave a renamed file empty.
-    pub fn write_unsynced(&mut self, state: HardState) -> StoreResult<()> {
-        if self.unsynced.or(self.content.hard_state) == Some(state) {
-            return Ok(());
-        }
-        let (path, bytes) = (self.location.dir.join("tav.idx"), state.encode());
-        let written = self.location.disk.open(&path, OpenMode::Create).and_then(|file| {
-            file.write_at(&bytes, 0)?;
-            file.set_len(bytes.len() as u64)
-        });
-        written.map_err(|error| disk_error("write", &path, &error))?;
-        self.unsynced = Some(state);
+    /// Runs the job for `content`, unless it has run.
+    pub fn end_write(&mut self, job: &DiskJob, content: Content) -> StoreResult<()> {
+        job.run().map_err(|failure| disk_error("write", &failure.path, &failure.error()))?;
+        self.content = content;
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Jobs that run outside the thread that holds the engine.
 
 use super::GroupWork;
-use crate::raft::storage::{GroupLog, Journal, LogOptions};
+use crate::raft::storage::{GroupLog, LogOptions};
 use crate::raft::types::{Found, Index, LogEvent, LogRead, PeerId, Recovered, Snapshot};
 use jetstream::shard::{GroupId, Job};
 use jetstream::store::error::StoreResult;
@@ -40,24 +40,12 @@ pub(crate) struct Opening {
     id: GroupId,
     options: LogOptions,
     now: Timestamp,
-    /// The log has failed, and may lack writes that only the journal has.
-    has_failed: bool,
     opened: Option<StoreResult<Opened>>,
 }
 
 impl Opening {
     pub fn new(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
-        Opening { id, options, now, has_failed: false, opened: None }
-    }
-
-    /// The same for a log that has failed.
-    pub fn again(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
-        Opening { has_failed: true, ..Opening::new(id, options, now) }
-    }
-
-    /// Replays the journal into the log first, if that has failed at the server's start.
-    pub fn replay_if_behind(&mut self, journal: &Journal) {
-        self.has_failed |= journal.is_behind(self.name()).is_some();
+        Opening { id, options, now, opened: None }
     }
 
     /// The group's id.
@@ -75,9 +63,7 @@ impl Opening {
     }
 
     pub fn run(&mut self) {
-        let replayed =
-            if self.has_failed { Journal::replay_into(&self.options, self.now) } else { Ok(()) };
-        self.opened = Some(replayed.and_then(|()| open(self.options.clone(), self.now)));
+        self.opened = Some(open(self.options.clone(), self.now));
     }
 
     /// Returns the group id and the result.

@@ -14,7 +14,7 @@ pub(crate) mod unapplied;
 use super::is_over_after;
 use crate::meta::convergence::Asset;
 use crate::meta::nodes::Nodes;
-use crate::raft::storage::{GroupLog, Journal, LogJob, LogOptions};
+use crate::raft::storage::{GroupLog, LogJob, LogOptions};
 use crate::raft::types::{
     AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogEvent, LogRead, PeerId, Record,
     Snapshot, Term, VoteRequest, VoteResponse,
@@ -53,6 +53,8 @@ const MAX_HELD_RECORDS: usize = 2;
 /// How many jobs of open logs go ahead of each opening. A new group soon needs several such jobs for its election. If logs
 /// were opened faster than those are done, the votes of all groups would wait behind thousands of them.
 const LONE_JOBS_PER_OPENING: u8 = 15;
+/// The most jobs of logs that one thread runs together. It bounds what one commit of the journal holds in memory.
+const MAX_SHARED_JOBS: usize = 256;
 /// Whom the log is read for when this server wants to know its own entries.
 const SELF: PeerId = PeerId([0; 8]);
 
@@ -154,7 +156,6 @@ struct Unopened {
 pub(crate) struct Groups {
     /// The system account.
     account: Arc<str>,
-    journal: Arc<Journal>,
     groups: BTreeMap<GroupId, Group>,
     opening: BTreeMap<GroupId, Unopened>,
     due: BTreeSet<(Time, GroupId)>,
@@ -211,10 +212,9 @@ fn inbox(subject: &Bytes) -> Option<Inbox> {
 }
 
 impl Groups {
-    pub fn new(account: &str, journal: Arc<Journal>) -> Groups {
+    pub fn new(account: &str) -> Groups {
         Groups {
             account: account.into(),
-            journal,
             groups: BTreeMap::new(),
             opening: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -242,8 +242,7 @@ impl Groups {
     }
 
     /// Has a group opened under an id that nobody else has. [`GroupEvent::Opened`] tells when that is done.
-    pub fn open(&mut self, id: GroupId, config: Config, mut opening: Opening) {
-        opening.replay_if_behind(&self.journal);
+    pub fn open(&mut self, id: GroupId, config: Config, opening: Opening) {
         let (name, options) = (opening.name().to_owned(), opening.options().clone());
         let account = self.account.clone();
         self.opening.insert(id, Unopened { name, account, config, options });
@@ -383,7 +382,7 @@ impl Groups {
         });
         self.reopening.retain(|id, due| {
             if let Some(unopened) = self.opening.get(id).filter(|_| *due <= now) {
-                self.openings.push_back(Opening::again(*id, unopened.options.clone(), wall));
+                self.openings.push_back(Opening::new(*id, unopened.options.clone(), wall));
             }
             *due > now
         });
@@ -777,7 +776,7 @@ impl Groups {
         {
             Some(GroupWork::Open(Box::new(opening)))
         } else if let Some(job) = self.lone_jobs.pop_front() {
-            Some(GroupWork::Logs(vec![job], self.journal.clone()))
+            Some(GroupWork::Logs(vec![job]))
         } else {
             let (disk, dir) = self.removals.pop_front()?;
             self.removing.push(dir.clone());
@@ -785,31 +784,33 @@ impl Groups {
         }
     }
 
-    /// Begins the jobs of all logs that have work, and returns those that share a sync.
+    /// Begins the jobs of logs that have work, and returns those that share a sync.
     fn shared_work(&mut self, now: Timestamp) -> Option<GroupWork> {
         let mut jobs = Vec::new();
-        while let Some(id) = self.logs.pop_front() {
+        while jobs.len() < MAX_SHARED_JOBS
+            && let Some(id) = self.logs.pop_front()
+        {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             group.has_work = false;
             if let Some(job) = group.log.begin(now) {
                 (group.is_out, group.unwritten_bytes) = (true, 0);
-                if job.waits_for_own_files() {
-                    self.lone_jobs.push_back((id, job));
-                } else {
+                if job.shares_syncs() {
                     jobs.push((id, job));
+                } else {
+                    self.lone_jobs.push_back((id, job));
                 }
             } else if !group.is_out {
                 self.record_log_deadline(id);
             }
         }
-        (!jobs.is_empty()).then(|| GroupWork::Logs(jobs, self.journal.clone()))
+        (!jobs.is_empty()).then_some(GroupWork::Logs(jobs))
     }
 
     /// Work has been done.
     pub fn finish(&mut self, work: GroupWork, now: Time, out: &mut dyn Host) {
         let jobs = match work {
             GroupWork::Open(opening) => return self.opened(*opening, now, out),
-            GroupWork::Logs(jobs, _) => jobs,
+            GroupWork::Logs(jobs) => jobs,
             GroupWork::Remove(_, dir) => return self.removed(&dir),
             GroupWork::Encode { id, record, payload_crlf } => {
                 return self.send_encoded(id, &record, payload_crlf, now, out);
@@ -1000,7 +1001,6 @@ impl Groups {
         let last = groups.filter_map(|(id, group)| Some((*id, group.log.begin_last(now)?)));
         let last: Vec<_> = last.collect();
         self.run_at_once(last, spread);
-        self.journal.close();
     }
 
     /// Runs jobs on several threads, and gives the logs their files back. Nobody is told of their events.
@@ -1022,7 +1022,7 @@ impl Groups {
 /// What is to be done for groups by another thread. Waits for the disk when run.
 pub(crate) enum GroupWork {
     Open(Box<Opening>),
-    Logs(Vec<(GroupId, LogJob)>, Arc<Journal>),
+    Logs(Vec<(GroupId, LogJob)>),
     Remove(SharedDisk, PathBuf),
     /// Makes the payload of a large append entry, as [`Host::send_shared`] takes it.
     Encode {
@@ -1043,15 +1043,9 @@ impl GroupWork {
                 *payload_crlf =
                     record.bytes().ok().map(|bytes| [bytes, &b"\r\n"[..]].concat().into());
             }
-            GroupWork::Logs(jobs, journal) => match jobs.as_mut_slice() {
-                [(_, job)] => job.run(),
-                _ => {
-                    let (ids, mut all): (Vec<GroupId>, Vec<LogJob>) =
-                        std::mem::take(jobs).into_iter().unzip();
-                    journal.run(&mut all);
-                    *jobs = ids.into_iter().zip(all).collect();
-                }
-            },
+            GroupWork::Logs(jobs) => {
+                LogJob::run_together(&mut jobs.iter_mut().map(|(_, job)| job).collect::<Vec<_>>());
+            }
         }
     }
 }

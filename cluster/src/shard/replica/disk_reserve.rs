@@ -11,7 +11,7 @@
 use crate::raft::Time;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
-use jetstream::disk::{OpenMode, SharedDisk, remove_file_if_exists};
+use jetstream::disk::{Disk, OpenMode, SharedDisk, remove_file_if_exists};
 use jetstream::shard::{ClientId, Outgoing};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,11 @@ pub(crate) const FULL_SUBJECT: &str = "$JSC.FULL";
 const FULL_FOR: Time = Time::from_secs(3);
 /// The file's name, beside the directories of the RAFT logs. Its length stays 0.
 const FILE: &str = "reserve";
+
+/// Removes the reserve from a directory of RAFT logs. Returns whether it is gone.
+pub(crate) fn remove_file(disk: &dyn Disk, dir: &Path) -> bool {
+    remove_file_if_exists(disk, &dir.join(FILE)).is_ok()
+}
 
 /// The reserve of this server.
 pub(crate) struct DiskReserve {
@@ -74,7 +79,7 @@ impl DiskReserve {
 
     /// Deletes the file, also one that an earlier process has left.
     pub fn release(&mut self) {
-        if self.bytes > 0 && remove_file_if_exists(&*self.disk, &self.dir.join(FILE)).is_ok() {
+        if self.bytes > 0 && remove_file(&*self.disk, &self.dir) {
             self.is_allocated = false;
         }
     }

@@ -19,7 +19,8 @@ fn with_reserve() -> TestCluster {
 }
 
 fn leave_free(cluster: &TestCluster, server: usize, bytes: u64) {
-    cluster.disk(server).set_capacity(Some(cluster.disk(server).used() + bytes));
+    let disk = cluster.synced_disk(server);
+    disk.set_capacity(Some(disk.used() + bytes));
 }
 
 /// Publishes a message of 50 kB each second; returns how many were acknowledged.

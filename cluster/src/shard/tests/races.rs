@@ -127,6 +127,7 @@ fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_neve
             let meta =
                 servers.running(server).engine().files().stream_dir("A", "S").join("meta.inf");
             servers.kill(server, true);
+            servers.replay_journal(server);
             assert!(servers.disk(server).exists(&meta), "seed {seed}, server {server}");
         }
     }

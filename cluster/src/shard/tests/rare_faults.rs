@@ -14,7 +14,7 @@ fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
         cluster.fill(0..10);
         let spared = (cluster.leading("S") + spared) % 3;
         let full = [(spared + 1) % 3, (spared + 2) % 3];
-        full.iter().for_each(|server| cluster.disk(*server).fill_up());
+        full.iter().for_each(|server| cluster.synced_disk(*server).fill_up());
         let (mut acknowledged, mut last_round) = (numbers(0..10), 0);
         for round in 1..=40 {
             let body = format!("{round}{}", "x".repeat(50_000));

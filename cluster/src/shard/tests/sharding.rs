@@ -1,8 +1,7 @@
 //! Servers whose streams are on several shards. The simulation of whole servers varies the number of shards too.
 
 use super::test_cluster::{Profile, TestCluster};
-use crate::raft::storage::JOURNAL_DIR;
-use jetstream::disk::Disk;
+use jetstream::disk::{Disk, JOURNAL_DIR};
 use serde_json::json;
 use std::path::Path;
 
@@ -117,7 +116,7 @@ fn a_clean_stop_leaves_no_journal() {
     let names: Vec<String> = (0..8).map(name).collect();
     cluster.send_all(&names.iter().map(|name| (name.as_str(), "", "together")).collect::<Vec<_>>());
     let parts = |cluster: &TestCluster| {
-        cluster.disk(0).list(&Path::new(LOGS).join(JOURNAL_DIR)).unwrap_or_default().len()
+        cluster.disk(0).list(&Path::new("/js").join(JOURNAL_DIR)).unwrap_or_default().len()
     };
     assert_eq!(parts(&cluster), 1);
     cluster.stop(0);

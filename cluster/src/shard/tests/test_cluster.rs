@@ -11,7 +11,7 @@ use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::LARGE_RECORD_BYTES;
 use crate::shard::{ServerShard, Settings, Shared};
 use bytes::Bytes;
-use jetstream::disk::{Disk, SimDisk};
+use jetstream::disk::{Disk, Journal, JournaledDisk, SimDisk};
 use jetstream::shard::{
     AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Requester,
     Shard, Target, Watcher,
@@ -388,14 +388,26 @@ impl TestCluster {
         settings.cluster = profile.cluster.clone();
         settings.clustered = Some(SYSTEM.into());
         (profile.configure)(&mut settings);
-        let disk: jetstream::disk::SharedDisk = Arc::new(self.disks[server].clone());
+        let disk: jetstream::disk::SharedDisk = Arc::new(JournaledDisk::new(
+            Arc::new(self.disks[server].clone()),
+            settings.store_dir.clone(),
+        ));
         let secrets: jetstream::shard::Secrets =
             Arc::new(move || Box::new(Numbers(Random::new(seed))));
-        if jetstream::disk::sync_store_dir(disk.as_ref(), &settings.store_dir).is_err() {
-            return self.kill(server, false);
-        }
+        let (store_dir, keys) = (settings.store_dir.clone(), settings.keys.clone());
+        let logs = crate::raft::storage::StoredLogs {
+            disk: disk.clone(),
+            store_dir,
+            keys,
+            secrets: secrets.clone(),
+        };
+        let Ok(lines) = crate::shard::recover_store(&logs) else { return self.kill(server, false) };
+        disk.journal().into_iter().for_each(Journal::open);
         let engines = Shard::shards(profile.shards, &settings, &disk, &secrets, seed);
         self.members[server] = engines.into_iter().map(ServerShard::alone).collect();
+        for (level, text) in lines {
+            self.drive(server, META_SHARD, |_, _, port| port.log(level, &text));
+        }
         for (name, limits, is_system) in
             [(SYSTEM, None, true), (ACCOUNT, profile.account_limits(), false)]
         {
@@ -427,13 +439,10 @@ impl TestCluster {
             },
             ..self.settings.clone()
         };
-        let shared = self.drive(server, META_SHARD, |engine, now, port| {
-            Shared::open(engine.engine(), &settings, now, port)
-        });
         if self.disks[server].is_crashed() {
             return self.kill(server, false);
         }
-        let (shared, mut seeds) = (shared.expect("the disk works"), Random::new(seed));
+        let (shared, mut seeds) = (Shared::new(self.members[server].len()), Random::new(seed));
         self.drive_all(server, |member, now, out| {
             member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, out);
         });
@@ -564,6 +573,20 @@ impl TestCluster {
         for shard in 0..self.members[server].len() {
             self.drive(server, shard, |member, now, port| call(member, now, port));
         }
+    }
+
+    /// The disk of a running server, after a checkpoint: the journal neither holds room nor repairs anything.
+    pub fn synced_disk(&self, server: usize) -> &SimDisk {
+        let journal = self.meta_shard(server).engine().disk().journal().expect("it has one");
+        journal.checkpoint().expect("the disk works");
+        self.disk(server)
+    }
+
+    /// Replays and removes the journal of a server that does not run, as `--recover` does.
+    pub fn replay_journal(&self, server: usize) {
+        let disk = JournaledDisk::new(Arc::new(self.disk(server).clone()), "/js".into());
+        let replayed = disk.journal().expect("it has one").recover(|| Ok(()));
+        assert!(!replayed.expect("the disk works").is_damaged);
     }
 
     pub fn disk(&self, server: usize) -> &SimDisk {

@@ -262,6 +262,7 @@ fn a_new_replica_has_durable_metadata() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for server in 0..3 {
         cluster.kill(server, true);
+        cluster.replay_journal(server);
         for file in ["meta.inf", "meta.sum"] {
             let path = std::path::Path::new("/js/A/streams/S").join(file);
             assert!(jetstream::disk::Disk::exists(cluster.disk(server), &path), "{server}: {file}");

@@ -26,6 +26,8 @@ const META_KEY: &str = "meta.key";
 const STATE: &str = "o.dat";
 /// Holds the state while keys are being changed.
 const STATE_SIDE: &str = "o.dat.new";
+/// About what a pending or redelivered message takes in an encoded state.
+const BYTES_PER_MESSAGE: u64 = 8;
 
 /// Fills a buffer with randomness.
 pub type RandomSource = Box<dyn Fn(&mut [u8]) + Send + Sync>;
@@ -118,6 +120,8 @@ impl ConsumerFiles {
         for (file, content) in self.meta_files(config)? {
             self.write_new(file, &content)?;
         }
+        let path = self.path();
+        self.first.get_or_insert_default().creates(path);
         if self.directory.durability == Durability::Synced {
             let (disk, path) = (self.directory.disk.clone(), self.path());
             let first = self.first.get_or_insert_default();
@@ -279,12 +283,13 @@ impl ConsumerFiles {
         (self.is_awaited, self.is_fresh) = (false, false);
         if let Some(state) = state {
             let (key, directory) = (self.key.clone(), self.directory.clone());
+            let len = BYTES_PER_MESSAGE * (state.pending.len() + state.redelivered.len()) as u64;
             let content = move || match (codec::encode(&state, now), &key) {
                 (plain, Some(key)) => key.seal(&plain, &mut |bytes| (directory.random)(bytes)),
                 (plain, None) => plain,
             };
             let ConsumerDirectory { disk, durability, .. } = &*self.directory;
-            job.replace_with(disk.clone(), self.path().join(STATE), content, *durability);
+            job.replace_with(disk.clone(), self.path().join(STATE), len, content, *durability);
             self.has_state = true;
         }
         job

@@ -29,6 +29,8 @@ use std::time::Duration;
 
 /// Least time between two writes of the state.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// See [`ConsumerStore::linger`].
+const LINGER: Duration = Duration::from_millis(10);
 
 /// The store of one consumer.
 #[derive(Debug)]
@@ -299,6 +301,19 @@ impl ConsumerStore {
     /// Makes the next write due at once.
     pub fn hurry(&mut self) {
         self.write_from = Timestamp::ZERO;
+    }
+
+    /// Whether the next write was made due at once.
+    pub fn is_hurried(&self) -> bool {
+        self.write_from == Timestamp::ZERO
+    }
+
+    /// Before a delivery: lets its write wait a little. An acknowledgement that follows at once then
+    /// need not wait for that write before its own.
+    pub fn linger(&mut self, now: Timestamp) {
+        if !self.dirty && !self.is_hurried() {
+            self.write_from = self.write_from.max(now.saturating_add(LINGER));
+        }
     }
 
     /// The asynchronous form of [`ConsumerStore::tick`]. Run the job on any thread, then call

@@ -1,9 +1,10 @@
 //! Group commits: stored data becomes durable, then the replies that waited for it are sent.
 //!
-//! The shard never waits for the disk here. A stream that has stored something gets one [`Job`], which
-//! another thread runs; data stored meanwhile waits for the next job. A consumer's state is written in
-//! the same way.
+//! The shard never waits for the disk here. A stream that has stored something gets a flush, which
+//! another thread runs; data stored meanwhile waits for the next one. A consumer's state is written in
+//! the same way. Small flushes join in one [`Job`], and share a sync of the journal.
 
+use super::checkpoint::CheckpointTimer;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use crate::config::{PersistMode, StorageType};
 use crate::shard::scheduler::job::Job;
@@ -53,6 +54,7 @@ pub(crate) struct GroupCommit {
     /// Streams with acknowledged data that is not durable yet, and when to sync them.
     unsynced: BTreeSet<StreamId>,
     sync_at: Option<Timestamp>,
+    pub(super) checkpoint: CheckpointTimer,
 }
 
 impl GroupCommit {
@@ -111,11 +113,12 @@ impl GroupCommit {
     }
 
     pub fn deadline(&self) -> Option<Timestamp> {
-        self.sync_at
+        self.sync_at.into_iter().chain(self.checkpoint.deadline()).min()
     }
 
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(&mut self.sync_at);
+        self.checkpoint.clock_stepped(step);
     }
 }
 
@@ -145,7 +148,7 @@ impl StreamEntry {
         if syncs {
             if let Some(disk) = self.stream.start_sync() {
                 self.sync.job = SyncJob::Awaited;
-                return cx.jobs.push(&self.account, Job::flush(self.id.into(), disk));
+                return cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, true));
             }
         } else if !is_replicated {
             self.stream.flush();
@@ -166,7 +169,7 @@ impl StreamEntry {
             cx.commits.sync_later(self.id, cx.now.saturating_add(WAIT_FOR_STORE));
         } else if let Some(disk) = self.stream.start_sync() {
             self.sync.job = SyncJob::Background;
-            cx.jobs.push(&self.account, Job::flush(self.id.into(), disk));
+            cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, false));
         }
     }
 
@@ -251,9 +254,10 @@ impl StreamEntry {
     /// Starts writing a consumer's state, if that is due.
     pub(crate) fn write_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         if let Some(entry) = self.consumers.get_mut(id)
+            && let is_awaited = entry.consumer.store().is_hurried()
             && let Some(disk) = entry.consumer.start_write(cx.now)
         {
-            cx.jobs.push("", Job::flush(AssetId::Consumer(id), disk));
+            cx.jobs.push("", Job::flush(AssetId::Consumer(id), disk, is_awaited));
         }
     }
 }

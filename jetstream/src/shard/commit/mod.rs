@@ -1,4 +1,5 @@
 //! Making changes durable, and the replies that wait for that.
 
+mod checkpoint;
 pub(crate) mod group_commit;
 pub(crate) mod pending_replies;

@@ -6,8 +6,12 @@
 use crate::disk::DiskJob;
 use crate::shard::{AssetId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use crate::util::time::Timestamp;
+use smallvec::SmallVec;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
+
+/// Flushes that one job runs together.
+const MAX_FLUSHES: usize = 256;
 
 /// The rest of some work, which runs under the shard's lock.
 pub(crate) type Continuation = Box<dyn FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send>;
@@ -27,7 +31,7 @@ pub(crate) enum JobClass {
     Sync,
     /// Other work that waits for the disk, but computes little.
     Short,
-    /// The write of a consumer's state.
+    /// The write of a consumer's state, unless it shares the sync of the streams.
     StateWrite,
     /// The read of a snapshot's next chunks.
     ArchiveRead,
@@ -40,9 +44,12 @@ pub(crate) enum JobClass {
 }
 
 enum Work {
-    /// A write of which a stream or consumer has at most one in flight, and keeps the result itself.
+    /// Writes of which a stream or consumer has at most one in flight, and keeps the result itself.
     /// These are on the message path, so they have no closure.
-    Flush(AssetId, Arc<DiskJob>),
+    Flush {
+        flushes: SmallVec<[(AssetId, Arc<DiskJob>); 1]>,
+        shares_syncs: bool,
+    },
     Closure(Mutex<State>),
 }
 
@@ -83,12 +90,26 @@ impl Job {
         Job { class, work: Work::Closure(Mutex::new(State::Waiting(Box::new(run)))) }
     }
 
-    pub(crate) fn flush(flush: AssetId, disk: Arc<DiskJob>) -> Job {
-        let class = match flush {
-            AssetId::Stream(_) => JobClass::Sync,
-            AssetId::Consumer(_) => JobClass::StateWrite,
+    /// The sync of a stream, or the write of a consumer's state. `is_awaited` means that a client waits for it.
+    pub(crate) fn flush(asset: AssetId, disk: Arc<DiskJob>, is_awaited: bool) -> Job {
+        let shares_syncs = disk.shares_syncs();
+        let class = match asset {
+            AssetId::Consumer(_) if !(is_awaited && shares_syncs) => JobClass::StateWrite,
+            _ => JobClass::Sync,
         };
-        Job { class, work: Work::Flush(flush, disk) }
+        Job { class, work: Work::Flush { flushes: [(asset, disk)].into(), shares_syncs } }
+    }
+
+    /// Takes over the flushes of `other` if both jobs can share a sync. Returns whether it has.
+    pub(super) fn merge(&mut self, other: &mut Job) -> bool {
+        if let Work::Flush { flushes, shares_syncs: true } = &mut self.work
+            && let Work::Flush { flushes: others, shares_syncs: true } = &mut other.work
+            && flushes.len() < MAX_FLUSHES
+        {
+            flushes.append(others);
+            return true;
+        }
+        false
     }
 
     pub(crate) fn class(&self) -> JobClass {
@@ -99,7 +120,9 @@ impl Job {
     pub fn run(&self) {
         match &self.work {
             // The stream or consumer gets a failure from the disk job.
-            Work::Flush(_, disk) => drop(disk.run()),
+            Work::Flush { flushes, .. } => {
+                DiskJob::run_together(&flushes.iter().map(|(_, disk)| &**disk).collect::<Vec<_>>());
+            }
             Work::Closure(state) => {
                 let next = match replace(state, State::Empty) {
                     State::Waiting(work) => State::Done(work()),
@@ -131,7 +154,9 @@ impl Job {
     /// What is left to do after the job has run; `None` before that, or the second time.
     pub(crate) fn take_outcome(&self) -> Option<Outcome> {
         match &self.work {
-            Work::Flush(flush, _) => Some(Outcome::Flushed(*flush)),
+            Work::Flush { flushes, .. } => {
+                Some(Outcome::Flushed(flushes.iter().map(|(id, _)| *id).collect()))
+            }
             Work::Closure(state) => match replace(state, State::Empty) {
                 State::Done(done) => Some(Outcome::Call(done)),
                 _ => None,
@@ -141,6 +166,6 @@ impl Job {
 }
 
 pub(crate) enum Outcome {
-    Flushed(AssetId),
+    Flushed(SmallVec<[AssetId; 1]>),
     Call(Continuation),
 }

@@ -13,6 +13,8 @@ const MAX_AHEAD_OF_LONG: usize = 8;
 const MAX_WRITING: usize = 3;
 /// Stores that run their maintenance at once.
 const MAX_MAINTENANCE: usize = 2;
+/// How many jobs a flush may overtake to share the sync of an earlier one.
+const MAX_MERGE_DISTANCE: usize = 16;
 
 /// Syncs and short jobs go first, because publishers wait for them. Then come writes, maintenance,
 /// long jobs and unlinks. A server that is short of processor time always has a sync to start, so
@@ -35,13 +37,17 @@ pub(crate) struct JobQueue {
 }
 
 impl JobQueue {
-    /// Queues a job. Accounts take turns with their long jobs and unlinks.
-    pub fn push(&mut self, account: &str, job: Job) {
-        match job.class() {
-            JobClass::Sync | JobClass::Short | JobClass::Maintenance => self.short.push_back(job),
-            JobClass::StateWrite | JobClass::ArchiveRead => self.writes.push_back(job),
-            JobClass::Long => self.long.push(account, job),
-            JobClass::Unlink => self.unlinks.push(account, job),
+    /// Queues a job, or adds it to one with which it can share a sync. Accounts take turns with their
+    /// long jobs and unlinks.
+    pub fn push(&mut self, account: &str, mut job: Job) {
+        let queue = match job.class() {
+            JobClass::Sync | JobClass::Short | JobClass::Maintenance => &mut self.short,
+            JobClass::StateWrite | JobClass::ArchiveRead => &mut self.writes,
+            JobClass::Long => return self.long.push(account, job),
+            JobClass::Unlink => return self.unlinks.push(account, job),
+        };
+        if !queue.iter_mut().rev().take(MAX_MERGE_DISTANCE).any(|queued| queued.merge(&mut job)) {
+            queue.push_back(job);
         }
     }
 

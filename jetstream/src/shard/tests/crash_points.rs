@@ -15,8 +15,8 @@ enum End {
 
 /// A server with a stream in files that has two messages and a consumer, and a stream that keeps what
 /// its consumer needs.
-fn prepare(disk: &Arc<SimDisk>) -> Bench {
-    let mut bench = Bench::on(disk.clone());
+fn prepare(disk: SharedDisk) -> Bench {
+    let mut bench = Bench::on(disk);
     bench.create("S", r#","subjects":["s.*"]"#);
     bench.create("I", r#","subjects":["i"],"retention":"interest""#);
     bench.consumer("S", "c", "");
@@ -45,10 +45,18 @@ fn interrupt(
     check: impl Fn(&mut Bench, Option<&str>, &str),
 ) {
     for end in [End::Killed, End::PowerLoss] {
-        for chance in 0..4 {
+        for chance in 0..6 {
+            // Without a journal, as when the disk has no room for it; with one that is empty; and with all in it.
+            let wrap = |disk: Arc<SimDisk>| -> SharedDisk {
+                if chance % 3 == 0 { disk } else { journaled(&disk) }
+            };
             for number in 0.. {
                 let disk = Arc::new(SimDisk::new(chance));
-                let mut bench = prepare(&disk);
+                let shared: SharedDisk = wrap(disk.clone());
+                let mut bench = prepare(shared.clone());
+                if let Some(journal) = shared.journal().filter(|_| chance % 3 == 1) {
+                    journal.checkpoint().expect("the disk works");
+                }
                 disk.set_fault(disk.calls() + number, Fault::Crash);
                 request(&mut bench);
                 bench.settle();
@@ -62,7 +70,7 @@ fn interrupt(
                     disk
                 };
                 let context = format!("{name}: {end:?} at call {number}, chance {chance}");
-                check(&mut Bench::on(disk), response.as_deref(), &context);
+                check(&mut Bench::on(wrap(disk)), response.as_deref(), &context);
                 if !was_cut_short {
                     assert!(number > 0, "{name} changed nothing");
                     assert!(response.is_some(), "{context}: not answered");
@@ -118,5 +126,31 @@ fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
         let held = bench.api("STREAM.INFO.Q", "")["state"]["messages"].clone();
         assert!(held == 3 || held == 2, "{context}: {held}");
         assert!(held == 2 || response.is_none(), "{context}: the message is there again");
+    });
+}
+
+#[test]
+fn a_stream_or_consumer_whose_creation_was_answered_is_there() {
+    let consumer = r#"{"stream_name":"S","config":{"durable_name":"new"}}"#;
+    for (call, body, info) in [
+        ("STREAM.CREATE.NEW", r#"{"name":"NEW"}"#, "STREAM.INFO.NEW"),
+        ("CONSUMER.CREATE.S.new", consumer, "CONSUMER.INFO.S.new"),
+    ] {
+        interrupt_everywhere(call, body, |bench, response, context| {
+            let info = bench.api(info, "");
+            assert!(info["error"].is_null() || response.is_none(), "{context}: {info}");
+            let again = bench.api(call, body);
+            assert!(again["error"].is_null(), "{context}: {again}");
+        });
+    }
+}
+
+#[test]
+fn a_stream_whose_deletion_is_cut_short_is_whole_or_gone() {
+    interrupt_everywhere("STREAM.DELETE.S", "", |bench, response, context| {
+        let info = bench.api("STREAM.INFO.S", "");
+        let is_whole = info["state"]["messages"] == 2 && info["state"]["consumer_count"] == 1;
+        let is_gone = info["error"]["err_code"] == 10059;
+        assert!(is_gone || (is_whole && response.is_none()), "{context}: {info}");
     });
 }

@@ -9,6 +9,7 @@ use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
 use super::record::{MAX_SEQUENCE, NewRecord, RecordKind, stored_len};
+use super::sync::Names;
 use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
 use crate::config::StoreCompression;
 use crate::disk::{Durability, OpenMode, is_full, remove_file_if_exists, write_new};
@@ -280,7 +281,7 @@ impl FileStore {
         };
         let block = self.create_block(index)?;
         if let Some(old) = self.blocks.back_mut() {
-            if old.unsynced {
+            if old.is_unsynced() {
                 self.unsynced.push(old.index);
             } else {
                 old.file = None;
@@ -295,7 +296,7 @@ impl FileStore {
         self.blocks.push_back(block);
         // Keep as many recent blocks loaded as fit, for readers that follow the writer.
         self.shrink_cache(self.blocks.len() - 1);
-        self.names_changed = true;
+        self.names.add_block(index);
         self.maintenance.next_block_index = index.saturating_add(1);
         self.keep_room_for_tombstones(0);
         Ok(())
@@ -411,7 +412,9 @@ impl FileStore {
     pub(super) fn record_new_file(&mut self) {
         let is_new =
             |block: &Block| block.written == 0 && !self.disk.exists(&self.paths.block(block.index));
-        self.names_changed |= self.blocks.back().is_some_and(is_new);
+        if self.blocks.back().is_some_and(is_new) {
+            self.names = Names::Changed;
+        }
     }
 
     /// Removes the index file, which is about to become stale.
@@ -422,7 +425,7 @@ impl FileStore {
                 return Err(self.fail(disk_error("remove", &path, &error)));
             }
             self.index_on_disk = false;
-            self.names_changed = true;
+            self.names = Names::Changed;
             self.dirty = true;
         }
         Ok(())
@@ -455,7 +458,7 @@ pub(super) fn write_pending(
                 file.write_at(&sealed, at)
             }
         };
-        block.unsynced = true;
+        block.unsynced_from = Some(block.unsynced_from.map_or(at, |from| from.min(at)));
         if let Err(error) = written {
             // If this fails too, the remainder is overwritten later or cut off at the next open.
             let _ = file.set_len(block.written);

@@ -133,8 +133,8 @@ pub(super) struct Block {
     pub file: Option<Arc<dyn DiskFile>>,
     /// Bytes handed to the file.
     pub written: u64,
-    /// Whether the file has bytes that are not durable.
-    pub unsynced: bool,
+    /// Where the file's bytes that are not durable begin, if it has any.
+    pub unsynced_from: Option<u64>,
     /// Whether nothing can be appended any more, because the file is compressed or damaged.
     pub sealed: bool,
     /// Whether the file is compressed, as far as the marks reach.
@@ -168,6 +168,11 @@ pub(super) struct Counted {
 const MAX_COUNTED: usize = 256;
 
 impl Block {
+    /// Whether the file has bytes that are not durable.
+    pub fn is_unsynced(&self) -> bool {
+        self.unsynced_from.is_some()
+    }
+
     pub fn new(index: u32, hash: NamedHash, key: Option<AssetKey>, last: Mark) -> Block {
         Block {
             index,
@@ -188,7 +193,7 @@ impl Block {
             told: 0,
             file: None,
             written: 0,
-            unsynced: false,
+            unsynced_from: None,
             sealed: false,
             packed: false,
             marks: Marks::default(),

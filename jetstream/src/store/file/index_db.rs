@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use super::block::Block;
 use super::record::{CHECKSUM_LEN, Checksum, NamedHash};
 use super::remove::LAST_BLOCK_IS_BOUND;
+use super::sync::Names;
 use super::{FileStore, files::disk_error};
 use crate::disk::{DiskJob, Durability, stage_together};
 use crate::store::error::StoreResult;
@@ -426,7 +427,7 @@ impl FileStore {
                 .map_err(|error| disk_error("write", &path, &error))?;
             if durability == Durability::Synced {
                 self.index_on_disk = true;
-                self.names_changed = true;
+                self.names = Names::Changed;
                 self.dirty = false;
             }
             durability = Durability::Lazy;

@@ -10,6 +10,7 @@ use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
 use super::purge::each_record;
 use super::record::RecordKind;
+use super::sync::Names;
 use super::{FIRST_SHARE, FileStore};
 use crate::disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists};
 use crate::store::StoreEffect;
@@ -260,12 +261,12 @@ impl FileStore {
             let due = block.used_at.saturating_add(expire);
             if due <= now {
                 block.unload();
-                if !block.unsynced && block.pending() == 0 {
+                if !block.is_unsynced() && block.pending() == 0 {
                     // A server may have more streams than it may have open files.
                     block.file = None;
                 }
             }
-            let closes_later = block.file.is_some() && !block.unsynced;
+            let closes_later = block.file.is_some() && !block.is_unsynced();
             if (block.loaded.is_some() || closes_later) && block.pending() == 0 {
                 next = Some(next.map_or(due, |next: i64| next.min(due)));
             }
@@ -472,7 +473,7 @@ impl FileStore {
             let error = disk_error("write", &path, &error);
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
-        self.names_changed = true;
+        self.names = Names::Changed;
         self.blocks[position].packed = true;
         if !was_loaded {
             self.blocks[position].unload();

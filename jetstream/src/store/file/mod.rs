@@ -255,8 +255,7 @@ pub struct FileStore {
     closed: bool,
     /// Blocks before the last one whose files have unsynced bytes.
     unsynced: Vec<u32>,
-    /// The message directory has unsynced entries.
-    names_changed: bool,
+    names: sync::Names,
     /// Files to unlink once everything appended is durable.
     doomed: Vec<PathBuf>,
     /// Those of them with unsynced bytes.

@@ -11,6 +11,7 @@ use super::lookup::sublist_indexes;
 use super::record::{MAX_SEQUENCE, NamedHash, RawRecord, RecordKind, trailing_checksum};
 use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
+use super::sync::Names;
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
 use crate::disk::{DiskJob, Durability, OpenMode, remove_dir_if_exists, remove_file_if_exists};
@@ -90,7 +91,7 @@ impl FileStore {
         self.unsynced.clear();
         self.doomed.clear();
         self.doomed_unsynced.clear();
-        self.names_changed = false;
+        self.names = Names::Synced;
         self.index_on_disk = false;
         self.indexed_tails.clear();
         self.dirty = true;
@@ -135,7 +136,7 @@ impl FileStore {
         if let Some(file) = &block.file {
             swap.sync_file(file.clone(), path.clone());
         }
-        block.unsynced = false;
+        block.unsynced_from = None;
         swap.rename(disk.clone(), path, staging.join(format!("{index}.blk")));
         swap.sync_dir(disk.clone(), staging.clone());
         swap.remove_dir(disk.clone(), old.clone());
@@ -488,7 +489,7 @@ impl FileStore {
             }
             self.maintenance.forget_block(block.index);
         }
-        self.names_changed = true;
+        self.names = Names::Changed;
         self.sync_names()
     }
 
@@ -562,7 +563,7 @@ impl FileStore {
         block.counted = None;
         block.sealed = false;
         block.packed = false;
-        block.unsynced = false;
+        block.unsynced_from = None;
         block.raw_len = kept.len() as u64;
         block.written = block.raw_len;
         block.last_checksum = trailing_checksum(&kept).unwrap_or_default();
@@ -615,7 +616,7 @@ impl FileStore {
                 return Err(self.fail(disk_error("remove", &path, &error)));
             }
         }
-        self.names_changed = true;
+        self.names = Names::Changed;
         self.sync_names()?;
         self.unsynced.clear();
         self.maintenance.forget_all_blocks(0);

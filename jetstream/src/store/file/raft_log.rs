@@ -21,7 +21,7 @@ impl FileStore {
     pub fn rest_until_used(&mut self) {
         for block in &mut self.blocks {
             block.unload();
-            if !block.unsynced && block.pending() == 0 {
+            if !block.is_unsynced() && block.pending() == 0 {
                 block.file = None;
                 block.marks = Marks::default();
             }

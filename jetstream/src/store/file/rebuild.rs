@@ -21,6 +21,7 @@ use super::record::{MAX_SEQUENCE, NamedHash, NewRecord, find_next, trailing_chec
 use super::remove::Removal;
 use super::scan::{last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
+use super::sync::Names;
 use crate::config::PersistMode;
 use crate::disk::{Disk, Durability, OpenMode, remove_file_if_exists, staging_path, written_len};
 use crate::store::error::{StoreError, StoreResult};
@@ -351,7 +352,7 @@ impl FileStore {
             && has_record(&found.data, hash)
             && self.disk.rename(&staged, &path).is_ok()
         {
-            self.names_changed = true;
+            self.names = Names::Changed;
             return Some((key.clone(), found));
         }
         let plain = read_block(self.disk.as_ref(), &path, None, hash).ok()?;
@@ -380,7 +381,7 @@ impl FileStore {
             None => replace_block(self.disk.as_ref(), &path, block.key.as_ref(), content.clone()),
             Some((key, file)) => self.convert_files(block.index, key, file, content.clone()),
         };
-        self.names_changed = true;
+        self.names = Names::Changed;
         match result {
             Ok(()) => {
                 if let Some((key, _)) = staged_key {
@@ -435,7 +436,7 @@ impl FileStore {
                 let _ = self.disk.rename(&path, Path::new(&aside));
             }
         }
-        self.names_changed = true;
+        self.names = Names::Changed;
     }
 
     fn remove_orphan_keys(&mut self, numbers: &[u32]) {
@@ -446,7 +447,7 @@ impl FileStore {
             {
                 let path = self.paths.msgs.join(entry.name);
                 let _ = remove_file_if_exists(self.disk.as_ref(), &path);
-                self.names_changed = true;
+                self.names = Names::Changed;
             }
         }
     }

@@ -16,6 +16,7 @@ use super::index_db::{IndexError, IndexFile};
 use super::readahead::Windows;
 use super::rebuild::BlockKey;
 use super::record::NamedHash;
+use super::sync::Names;
 use super::{
     FIRST_SHARE, FileStore, FileStoreOptions, Lost, MAX_BLOCK_SIZE, SubjectInfo, Totals, meta,
 };
@@ -132,7 +133,7 @@ impl FileStore {
             room: Default::default(),
             closed: false,
             unsynced: Vec::new(),
-            names_changed: false,
+            names: Names::Synced,
             doomed: Vec::new(),
             doomed_unsynced: Vec::new(),
             first: DiskJob::default(),
@@ -158,7 +159,8 @@ impl FileStore {
                 let _ = remove_dir_if_exists(store.disk.as_ref(), &store.paths.dir);
                 return Err(error.into());
             }
-            store.names_changed = false;
+            store.names = Names::Synced;
+            store.first.creates(store.paths.dir.clone());
         }
         for dir in changed {
             // A new stream's own directory is synced after its meta files are renamed into place.
@@ -254,7 +256,7 @@ impl FileStore {
             self.disk
                 .create_dir_all(&self.paths.msgs)
                 .map_err(|error| not_created("message storage", &error))?;
-            self.names_changed = true;
+            self.names = Names::Changed;
         }
         let consumers = self.paths.consumers();
         let has_consumers = self.disk.exists(&consumers);
@@ -265,7 +267,7 @@ impl FileStore {
         }
         // Outermost first: a durable entry is still lost if its directory is not durable.
         let parents = missing.iter().rev().filter_map(|made| made.parent());
-        let own = (!has_consumers || self.names_changed).then_some(dir.as_path());
+        let own = (!has_consumers || self.names != Names::Synced).then_some(dir.as_path());
         Ok(parents.chain(own).map(Path::to_path_buf).collect())
     }
 

@@ -10,8 +10,10 @@ use super::files::{disk_error, replace_block};
 use super::full_disk::Unchanged;
 use super::purge::highest;
 use super::record::{RawRecord, erase_in_place, trailing_checksum};
+use super::sync::Names;
 use super::{FileStore, SubjectInfo};
 use crate::config::StoreCompression;
+use crate::disk::Journal;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::{RandomSource, StoreEffect};
 use crate::types::{MessageTtl, StreamSequence};
@@ -112,6 +114,9 @@ impl FileStore {
         }
         self.tidy()?;
         self.sync_now()?;
+        // The journal may have the message too.
+        let checkpoint = self.disk.journal().map_or(Ok(()), Journal::checkpoint);
+        checkpoint.map_err(|error| disk_error("sync", &self.paths.msgs, &error))?;
         Ok(true)
     }
 
@@ -164,11 +169,11 @@ impl FileStore {
             // The block is unchanged.
             return Err(if error.is_passing() { error } else { self.fail(error) });
         }
-        self.names_changed = true;
+        self.names = Names::Changed;
         let block = &mut self.blocks[position];
         // The open handle refers to the replaced file.
         block.file = None;
-        block.unsynced = false;
+        block.unsynced_from = None;
         block.packed = compress;
         block.raw_len = content.len() as u64;
         block.written = block.raw_len;
@@ -452,7 +457,7 @@ impl FileStore {
     fn drop_block(&mut self, position: usize) {
         let Some(block) = self.blocks.remove(position) else { return };
         self.maintenance.doomed_displaced |= !block.displaced.is_empty();
-        if block.unsynced {
+        if block.is_unsynced() {
             self.doomed_unsynced.push((block.file, self.paths.block(block.index)));
         }
         self.doomed.push(self.paths.block(block.index));

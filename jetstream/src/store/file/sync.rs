@@ -9,6 +9,7 @@
 //! not durable yet, so any code that relies on durability, or replaces or removes files, first calls
 //! [`FileStore::settle_sync`]. Files of blocks dropped during a sync wait for the next one.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -16,6 +17,28 @@ use super::FileStore;
 use super::files::disk_error;
 use crate::disk::{DiskJob, remove_file_if_exists};
 use crate::store::error::StoreResult;
+
+/// The entries of the message directory that are not durable.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum Names {
+    #[default]
+    Synced,
+    /// Only those of new blocks, with these indexes.
+    Added(RangeInclusive<u32>),
+    Changed,
+}
+
+impl Names {
+    pub fn add_block(&mut self, index: u32) {
+        *self = match self {
+            Names::Synced => Names::Added(index..=index),
+            Names::Added(added) if added.end().checked_add(1) == Some(index) => {
+                Names::Added(*added.start()..=index)
+            }
+            _ => Names::Changed,
+        };
+    }
+}
 
 /// A sync in progress.
 #[derive(Debug)]
@@ -66,7 +89,7 @@ impl FileStore {
             }
         }
         if let Some(last) = self.blocks.len().checked_sub(1)
-            && self.blocks[last].unsynced
+            && self.blocks[last].is_unsynced()
         {
             self.add_block(&mut job, last);
         }
@@ -78,9 +101,21 @@ impl FileStore {
             }
         }
         let mut indexes_gone = 0;
-        if std::mem::take(&mut self.names_changed) {
-            job.sync_dir(self.disk.clone(), self.paths.msgs.clone());
-            indexes_gone = self.replaced_indexes();
+        match std::mem::take(&mut self.names) {
+            Names::Synced => {}
+            Names::Added(indexes) => {
+                let key = |index| self.encryption.as_ref().map(|_| self.paths.block_key(index));
+                let files = indexes.flat_map(|index| [key(index), Some(self.paths.block(index))]);
+                job.sync_added(
+                    self.disk.clone(),
+                    self.paths.msgs.clone(),
+                    files.flatten().collect(),
+                );
+            }
+            Names::Changed => {
+                job.sync_dir(self.disk.clone(), self.paths.msgs.clone());
+                indexes_gone = self.replaced_indexes();
+            }
         }
         self.save_sources(&mut job);
         let last = self.totals.last.seq;
@@ -143,11 +178,8 @@ impl FileStore {
     fn add_block(&mut self, job: &mut DiskJob, position: usize) {
         let block = &mut self.blocks[position];
         let path = self.paths.block(block.index);
-        match &block.file {
-            Some(file) => job.sync_file(file.clone(), path),
-            None => job.sync_named(self.disk.clone(), path),
-        }
-        block.unsynced = false;
+        let written = block.unsynced_from.take().unwrap_or(0)..block.written;
+        job.sync_written(self.disk.clone(), path, block.file.clone(), written);
     }
 
     /// Records the result of a sync whose job has run, and returns the last durable sequence. Does nothing if no
@@ -186,23 +218,23 @@ impl FileStore {
 
     /// Whether [`FileStore::start_sync`] has anything to make durable.
     pub(super) fn has_unsynced(&self) -> bool {
-        self.names_changed
+        self.names != Names::Synced
             || self.sources_unsaved
             || !self.first.is_empty()
             || self.under_way.is_some()
             || !self.doomed.is_empty()
             || !self.unsynced.is_empty()
-            || self.blocks.back().is_some_and(|block| block.unsynced || block.pending() > 0)
+            || self.blocks.back().is_some_and(|block| block.is_unsynced() || block.pending() > 0)
     }
 
     /// Syncs the message directory if its entries changed.
     pub(super) fn sync_names(&mut self) -> StoreResult<()> {
-        if self.names_changed {
+        if self.names != Names::Synced {
             if let Err(error) = self.disk.sync_dir(&self.paths.msgs) {
                 let error = disk_error("sync", &self.paths.msgs, &error);
                 return Err(self.fail_for_now(error));
             }
-            self.names_changed = false;
+            self.names = Names::Synced;
             self.indexed_tails.drain(..self.replaced_indexes());
         }
         Ok(())
@@ -225,7 +257,7 @@ impl FileStore {
     }
 
     fn record_unlinked(&mut self) {
-        self.names_changed = true;
+        self.names = Names::Changed;
         if self.doomed.is_empty() {
             self.maintenance.doomed_displaced = false;
         }

@@ -1,25 +1,56 @@
 //! Many groups that share the syncs of one journal.
 
 use super::*;
-use jetstream::disk::Fault;
+use jetstream::disk::{Fault, JOURNAL_DIR, JournaledDisk, written_len};
 
 const NAMES: [&str; 5] = ["S-R3F-one", "S-R3F-two", "C-R3F-three", "S-R3F-four", "_meta_"];
 
-fn journal(disk: &SimDisk, keys: Option<Keys>) -> StoreResult<(Journal, Vec<String>)> {
-    let (disk, dir) = (Arc::new(disk.clone()), PathBuf::from(GROUPS));
-    Journal::open(JournalOptions { disk, dir, keys, secrets: secrets(), spread: spread() }, at(0))
+/// Recovers the store directory, and opens its journal.
+fn start(disk: &SimDisk, keys: &Option<Keys>) -> StoreResult<StoredLogs> {
+    let (store_dir, keys) = (PathBuf::from("/js"), keys.clone());
+    let disk = Arc::new(JournaledDisk::new(Arc::new(disk.clone()), store_dir.clone()));
+    let server = StoredLogs { disk, store_dir, keys, secrets: secrets() };
+    crate::shard::recover_store(&server).map_err(|error| StoreError::Io(error.to_string()))?;
+    server.disk.journal().expect("it has one").open();
+    Ok(server)
 }
 
-fn open(disk: &SimDisk, group: &str, keys: Option<Keys>) -> StoreResult<(GroupLog, Recovered)> {
-    GroupLog::open(LogOptions { keys, ..options(disk, group) }, at(0))
+fn open(server: &StoredLogs, group: &str) -> StoreResult<(GroupLog, Recovered)> {
+    let (disk, keys) = (server.disk.clone(), server.keys.clone());
+    GroupLog::open(LogOptions { disk, keys, ..options(&SimDisk::new(0), group) }, at(0))
+}
+
+fn checkpoint(server: &StoredLogs) -> bool {
+    server.disk.journal().is_some_and(|journal| journal.checkpoint().is_ok())
+}
+
+fn segment() -> PathBuf {
+    Path::new("/js").join(JOURNAL_DIR).join("2")
+}
+
+/// A server whose logs have their first entry in their own files. Its journal is [`segment`].
+fn with_logs<const N: usize>(
+    disk: &SimDisk,
+    keys: &Option<Keys>,
+    names: [&str; N],
+) -> (StoredLogs, [GroupLog; N]) {
+    let server = start(disk, keys).expect("started");
+    let mut logs = names.map(|name| open(&server, name).expect("opened").0);
+    assert_eq!(write_together(&mut logs, |_| entries(1)), [true; N]);
+    assert!(checkpoint(&server));
+    (server, logs)
+}
+
+fn syncs(disk: &SimDisk) -> u64 {
+    disk.sync_counts().files + disk.sync_counts().directories
+}
+
+fn second_entry(_: usize) -> Vec<LogWrite> {
+    vec![LogWrite::Append(entry(Position::new(1, 1), 1, "second"))]
 }
 
 /// Gives each log one write and runs all jobs together; which logs have it durably.
-fn write_together(
-    journal: &Journal,
-    logs: &mut [GroupLog],
-    write: impl Fn(usize) -> Vec<LogWrite>,
-) -> Vec<bool> {
+fn write_together(logs: &mut [GroupLog], write: impl Fn(usize) -> Vec<LogWrite>) -> Vec<bool> {
     let mut jobs = Vec::new();
     for (number, log) in logs.iter_mut().enumerate() {
         write(number).into_iter().for_each(|write| {
@@ -27,7 +58,7 @@ fn write_together(
         });
         jobs.extend(log.begin(at(0)));
     }
-    journal.run(&mut jobs);
+    LogJob::run_together(&mut jobs.iter_mut().collect::<Vec<_>>());
     let finished = logs.iter_mut().zip(jobs).map(|(log, job)| log.finish(job));
     finished.map(|events| events.iter().any(|e| matches!(e, LogEvent::Synced(_)))).collect()
 }
@@ -35,25 +66,30 @@ fn write_together(
 #[test]
 fn many_groups_share_one_sync() {
     let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
-    write_together(&journal, &mut logs, |_| entries(1));
-    let before = disk.sync_counts();
-    let next = |_| vec![LogWrite::Append(entry(Position::new(1, 1), 1, "second"))];
-    assert_eq!(write_together(&journal, &mut logs, next), [true; 5]);
-    let after = disk.sync_counts();
-    assert_eq!((after.files - before.files, after.directories - before.directories), (1, 0));
+    let (_, mut logs) = with_logs(&disk, &None, NAMES);
+    let (before, blocks) = (syncs(&disk), NAMES.map(|name| dir(name).join("msgs/1.blk")));
+    let len = disk.metadata(&blocks[0]).expect("there").len;
+    assert_eq!(write_together(&mut logs, second_entry), [true; 5]);
+    assert_eq!(syncs(&disk), before + 1);
 
     disk.power_loss();
+    blocks.iter().for_each(|block| set_len(&disk, block, len));
+    let server = start(&disk, &None).expect("started");
     for name in NAMES {
-        set_len(&disk, &dir(name).join("msgs/1.blk"), 0);
-    }
-    let (_, warnings) = self::journal(&disk, None).expect("opened");
-    assert_eq!(warnings.len(), 5, "{warnings:?}");
-    for name in NAMES {
-        let (_, found) = open(&disk, name, None).expect("opened");
+        let (_, found) = open(&server, name).expect("opened");
         assert_eq!((found.log.last(), found.condition), (Position::new(1, 2), Condition::Sound));
     }
+}
+
+#[test]
+fn a_new_log_takes_one_sync_and_the_votes_and_first_entries_of_all_take_two() {
+    let disk = SimDisk::new(1);
+    let (server, _) = with_logs(&disk, &None, [GROUP]);
+    let before = syncs(&disk);
+    let mut logs = NAMES.map(|name| open(&server, name).expect("opened").0);
+    assert_eq!(syncs(&disk), before + 5);
+    assert_eq!(write_together(&mut logs, |_| entries(1)), [true; 5]);
+    assert_eq!(syncs(&disk), before + 7);
 }
 
 /// Runs the job that a log wants at its next deadline.
@@ -69,21 +105,21 @@ fn run_maintenance(log: &mut GroupLog) {
 fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
     for is_journal_lost in [false, true] {
         let disk = SimDisk::new(1);
-        let (journal, _) = journal(&disk, None).expect("opened");
-        let mut logs = [open(&disk, GROUP, None).expect("opened").0];
-        write_together(&journal, &mut logs, |_| entries(2));
-        let before = disk.sync_counts().files;
+        let (_, mut logs) = with_logs(&disk, &None, [GROUP]);
+        let block = dir(GROUP).join("msgs/1.blk");
+        let len = disk.metadata(&block).expect("there").len;
+        write_together(&mut logs, second_entry);
+        let before = syncs(&disk);
         run_maintenance(&mut logs[0]);
-        assert_eq!(disk.sync_counts().files, before);
-        // The worst case: the mark has reached the disk, and the log's own entries have not.
-        set_len(&disk, &dir(GROUP).join("msgs/1.blk"), 0);
+        assert_eq!(syncs(&disk), before);
+        // The worst case: the mark has reached the disk, and the log's own entry has not.
+        set_len(&disk, &block, len);
         disk.sync_all();
         disk.power_loss();
         if is_journal_lost {
-            disk.remove_file(&Path::new(GROUPS).join("_journal_/1")).expect("there");
+            disk.remove_file(&segment()).expect("there");
         }
-        self::journal(&disk, None).expect("opened");
-        let (_, found) = open(&disk, GROUP, None).expect("opened");
+        let found = recover(&disk, &None).expect("opened");
         let end = Position::new(1, 2);
         match found.condition {
             Condition::Sound => assert!(!is_journal_lost && found.log.last() == end, "{found:?}"),
@@ -93,111 +129,50 @@ fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
 }
 
 #[test]
-fn a_part_that_has_ended_is_released_at_the_next_deadline() {
+fn a_group_that_cannot_be_opened_gets_its_entries_all_the_same() {
     let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
-    write_together(&journal, &mut logs, |_| entries(1));
-    let vote = |term| vec![LogWrite::HardState(HardState { term: Term(term), vote: None })];
-    // A failed write ends a part just as reaching its full length does.
-    disk.set_fault(disk.calls() + 1, Fault::Fail);
-    write_together(&journal, &mut logs, |_| vote(2));
-    logs.iter_mut().for_each(run_maintenance);
-    write_together(&journal, &mut logs, |_| vote(3));
-    let parts = disk.list(&Path::new(GROUPS).join("_journal_")).expect("there");
-    assert_eq!(parts.iter().map(|part| part.name.as_str()).collect::<Vec<_>>(), ["2"]);
-}
-
-#[test]
-fn a_clean_stop_leaves_no_journal() {
-    let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
-    write_together(&journal, &mut logs, |_| entries(2));
-    logs.iter_mut().for_each(settle);
-    journal.close();
-    assert_eq!(disk.list(&Path::new(GROUPS).join("_journal_")).expect("there"), []);
-}
-
-#[test]
-fn jobs_that_share_nothing_do_not_end_the_journal() {
-    let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
-    write_together(&journal, &mut logs, |_| entries(1));
-    write_together(&journal, &mut logs, |_| vec![LogWrite::Peers(members())]);
-    let next = |_| vec![LogWrite::Append(entry(Position::new(1, 1), 1, "second"))];
-    write_together(&journal, &mut logs, next);
-    disk.power_loss();
-    self::journal(&disk, None).expect("opened");
-    for name in NAMES {
-        assert_eq!(open(&disk, name, None).expect("opened").1.log.last(), Position::new(1, 2));
-    }
-}
-
-#[test]
-fn a_group_that_cannot_be_opened_keeps_its_journal_and_holds_up_no_other() {
-    let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
-    write_together(&journal, &mut logs, |_| entries(2));
+    write_together(&mut with_logs(&disk, &None, NAMES).1, second_entry);
     disk.power_loss();
     // Nobody has the key.
     let key = dir(NAMES[1]).join("meta.key");
     disk.open(&key, jetstream::disk::OpenMode::Create).expect("made");
-    let (journal, _) = self::journal(&disk, None).expect("opened");
-    let behind = NAMES.map(|name| journal.is_behind(name).is_some());
-    assert_eq!(behind, [false, true, false, false, false]);
+    let server = start(&disk, &None).expect("started");
+    assert_eq!(NAMES.map(|name| open(&server, name).is_ok()), [true, false, true, true, true]);
     disk.remove_file(&key).expect("there");
-    let (journal, _) = self::journal(&disk, None).expect("opened");
-    assert_eq!(journal.is_behind(NAMES[1]), None);
     for name in NAMES {
-        assert_eq!(open(&disk, name, None).expect("opened").1.log.last(), Position::new(1, 2));
+        assert_eq!(open(&server, name).expect("opened").1.log.last(), Position::new(1, 2));
     }
 }
 
 #[test]
 fn without_a_journal_each_log_syncs_its_own_files() {
     let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
-    write_together(&journal, &mut logs, |_| entries(1));
-    disk.set_fault(disk.calls() + 1, Fault::Fail);
-    let next = |_| vec![LogWrite::Append(entry(Position::new(1, 1), 1, "second"))];
-    assert_eq!(write_together(&journal, &mut logs, next), [true; 5]);
+    let (_, mut logs) = with_logs(&disk, &None, NAMES);
+    // The write to the journal follows those to the five logs.
+    disk.set_fault(disk.calls() + 5, Fault::Fail);
+    assert_eq!(write_together(&mut logs, second_entry), [true; 5]);
     disk.power_loss();
-    self::journal(&disk, None).expect("opened");
     for name in NAMES {
-        assert_eq!(open(&disk, name, None).expect("opened").1.log.last(), Position::new(1, 2));
+        let (_, found) = GroupLog::open(options(&disk, name), at(0)).expect("opened");
+        assert_eq!(found.log.last(), Position::new(1, 2));
     }
 }
 
 /// A log that was opened again after a full disk once lacked entries that it had confirmed.
 #[test]
-fn a_log_that_failed_for_a_full_disk_gets_back_what_only_the_journal_has() {
+fn a_log_that_failed_for_a_full_disk_has_all_that_it_confirmed() {
     let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = NAMES.map(|name| open(&disk, name, None).expect("opened").0);
-    assert_eq!(write_together(&journal, &mut logs, |number| entries(number as u64 + 1)), [true; 5]);
+    let (server, mut logs) = with_logs(&disk, &None, NAMES);
+    assert_eq!(write_together(&mut logs, second_entry), [true; 5]);
     disk.fill_up();
-    logs.iter_mut().for_each(settle);
+    let third = |_| vec![LogWrite::Append(entry(Position::new(1, 2), 1, "third"))];
+    assert_eq!(write_together(&mut logs, third), [false; 5]);
     assert!(logs.iter().all(|log| log.failure().is_some_and(StoreError::is_passing)));
     drop(logs);
-    for name in NAMES {
-        set_len(&disk, &dir(name).join("msgs/1.blk"), 0);
-    }
-    disk.fill_up();
-
-    let read = disk.bytes_read();
-    let refused = Journal::replay_into(&options(&disk, NAMES[0]), at(0));
-    assert!(refused.is_err_and(|error| error.is_passing()));
-    assert_eq!(disk.bytes_read(), read, "the journal is not read in vain");
-
     disk.set_capacity(None);
-    for (number, name) in NAMES.into_iter().enumerate() {
-        Journal::replay_into(&options(&disk, name), at(0)).expect("replayed");
-        let (_, found) = open(&disk, name, None).expect("opened");
-        let confirmed = (Position::new(1, number as u64 + 1), VOTE, Condition::Sound);
+    for name in NAMES {
+        let (_, found) = open(&server, name).expect("opened");
+        let confirmed = (Position::new(1, 2), VOTE, Condition::Sound);
         assert_eq!((found.log.last(), found.hard_state, found.condition), confirmed);
     }
 }
@@ -235,16 +210,16 @@ const ENDS: [Position; 8] = [
 
 fn run(disk: &SimDisk, keys: &Option<Keys>) -> [usize; 5] {
     let mut durable = [0; 5];
-    let Ok((journal, _)) = journal(disk, keys.clone()) else { return durable };
+    let Ok(server) = start(disk, keys) else { return durable };
     let mut logs = Vec::new();
     for name in NAMES {
-        let Ok((log, _)) = open(disk, name, keys.clone()) else { return durable };
+        let Ok((log, _)) = open(&server, name) else { return durable };
         logs.push(log);
     }
     for number in 0..ENDS.len() {
         let (is_together, writes) = step(number);
         let done = if is_together {
-            write_together(&journal, &mut logs, |_| writes.clone())
+            write_together(&mut logs, |_| writes.clone())
         } else {
             logs.iter_mut().map(|log| write(log, &writes, at(0))).collect()
         };
@@ -256,6 +231,9 @@ fn run(disk: &SimDisk, keys: &Option<Keys>) -> [usize; 5] {
         }
         if number == 3 {
             settle(&mut logs[0]);
+        }
+        if number == 4 {
+            checkpoint(&server);
         }
         if number == 5 {
             run_maintenance(&mut logs[1]);
@@ -274,24 +252,24 @@ fn crash_everywhere(keys: Option<Keys>) {
         disk.set_fault(call, Fault::Crash);
         let durable = run(&disk, &keys);
         disk.power_loss();
-        // The takeover may be cut short as well.
+        // The replay may be cut short as well.
         disk.set_fault(disk.calls() + call % 40, Fault::Crash);
-        let taken_over = journal(&disk, keys.clone());
+        let mut server = start(&disk, &keys);
         if disk.is_crashed() {
             disk.power_loss();
-            journal(&disk, keys.clone()).expect("opened");
-        } else {
-            taken_over.expect("opened");
+            server = start(&disk, &keys);
         }
+        let server = server.expect("started");
         disk.clear_faults();
         for (name, durable) in NAMES.into_iter().zip(durable) {
-            let (_, found) = open(&disk, name, keys.clone()).expect("opened");
+            let (_, found) = open(&server, name).expect("opened");
             let Some(last) = durable.checked_sub(1) else { continue };
             let context = format!("crash at {call} of {calls}, {name} after {durable} steps");
             let end = found.log.last();
             // What was confirmed is there. After a cut without new entries, the old ones may come
             // back.
-            assert!(end >= ENDS[last], "{context}: {end:?}");
+            // The step that was cut short may have been a cut.
+            assert!(end >= ENDS[last] || ENDS.get(durable) == Some(&end), "{context}: {end:?}");
             assert_eq!(found.condition, Condition::Sound, "{context}");
             let term = [1, 1, 2, 2, 2, 3, 3, 3][last];
             assert!(found.hard_state.term >= Term(term), "{context}: {found:?}");
@@ -314,26 +292,19 @@ fn with_and_without_keys() -> [Option<Keys>; 2] {
     [None, Some(Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha })]
 }
 
-/// Syncs a vote and one entry for each of `in_journal`, there or in the log. Writes no mark.
-fn recent_entries(keys: &Option<Keys>, in_journal: &[bool]) -> SimDisk {
+/// Syncs a vote and three entries, in the journal or in the log. Writes no mark.
+fn recent_entries(keys: &Option<Keys>, in_journal: bool) -> SimDisk {
     let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, keys.clone()).expect("opened");
-    let mut logs = [open(&disk, GROUP, keys.clone()).expect("opened").0];
-    let writes = entries(in_journal.len() as u64);
-    for (entry, is_shared) in writes[1..].iter().zip(in_journal) {
-        let writes = [writes[0].clone(), entry.clone()];
-        if *is_shared {
-            assert_eq!(write_together(&journal, &mut logs, |_| writes.to_vec()), [true]);
-        } else {
-            assert!(write(&mut logs[0], &writes, at(0)));
-        }
+    let (server, mut logs) = with_logs(&disk, keys, [GROUP]);
+    for entry in &entries(3)[2..] {
+        assert!(write(&mut logs[0], std::slice::from_ref(entry), at(0)));
     }
+    assert!(in_journal || checkpoint(&server));
     disk
 }
 
 fn recover(disk: &SimDisk, keys: &Option<Keys>) -> StoreResult<Recovered> {
-    journal(disk, keys.clone())?;
-    Ok(open(disk, GROUP, keys.clone())?.1)
+    Ok(open(&start(disk, keys)?, GROUP)?.1)
 }
 
 fn set_len(disk: &SimDisk, path: &Path, len: u64) {
@@ -341,21 +312,25 @@ fn set_len(disk: &SimDisk, path: &Path, len: u64) {
     file.set_len(len).expect("resized");
 }
 
-/// Three recent entries that only one file has, the journal or the log's block; and that file.
-fn only_copy(keys: &Option<Keys>, in_journal: bool) -> (SimDisk, PathBuf) {
-    let (disk, block) = (recent_entries(keys, &[in_journal; 3]), dir(GROUP).join("msgs/1.blk"));
-    if !in_journal {
-        return (disk, block);
+/// Recent entries that only one file has, the journal or the log's block; that file, and where its
+/// content ends.
+fn only_copy(keys: &Option<Keys>, in_journal: bool) -> (SimDisk, PathBuf, u64) {
+    let (disk, block) = (recent_entries(keys, in_journal), dir(GROUP).join("msgs/1.blk"));
+    if in_journal {
+        set_len(&disk, &block, disk.metadata(&block).expect("there").len / 3);
     }
-    set_len(&disk, &block, 0);
-    (disk, dir(JOURNAL_DIR).join("1"))
+    let path = if in_journal { segment() } else { block };
+    let len = written_len(&disk.read(&path).expect("there")) as u64;
+    (disk, path, len)
 }
 
 /// A Go server reads no journal, and once missed acknowledged messages after a kill.
 #[test]
 fn after_a_kill_the_log_has_its_entries_and_its_vote_without_the_journal() {
     for keys in with_and_without_keys() {
-        let (_, found) = open(&recent_entries(&keys, &[true; 3]), GROUP, keys).expect("opened");
+        let disk = recent_entries(&keys, true);
+        let (_, found) =
+            GroupLog::open(LogOptions { keys, ..options(&disk, GROUP) }, at(0)).expect("opened");
         assert_eq!((found.log.last(), found.hard_state), (Position::new(1, 3), VOTE));
     }
 }
@@ -363,8 +338,8 @@ fn after_a_kill_the_log_has_its_entries_and_its_vote_without_the_journal() {
 /// Such a log once passed for a short one, and helped to elect a leader without these entries.
 fn flip_each_byte(in_journal: bool) {
     for keys in with_and_without_keys() {
-        let (disk, path) = only_copy(&keys, in_journal);
-        for offset in 0..disk.read(&path).expect("there").len() {
+        let (disk, path, len) = only_copy(&keys, in_journal);
+        for offset in 0..len as usize {
             let disk = disk.fork(offset as u64);
             disk.flip_bit(&path, offset, (offset % 8) as u8);
             // Recovery must not remove the evidence before it has recorded the damage.
@@ -372,7 +347,9 @@ fn flip_each_byte(in_journal: bool) {
             let _ = recover(&disk, &keys);
             disk.power_loss();
             let found = recover(&disk, &keys).expect("opened");
-            assert_ne!(found.condition, Condition::Sound, "offset {offset}: {found:?}");
+            // The journal's padding holds nothing.
+            let is_whole = in_journal && found.log.last() == Position::new(1, 3);
+            assert!(found.condition != Condition::Sound || is_whole, "offset {offset}: {found:?}");
         }
     }
 }
@@ -387,32 +364,12 @@ fn a_flipped_bit_in_the_journal_is_damage_without_a_mark() {
     flip_each_byte(true);
 }
 
-/// Messages without limits and terms without a vote end in zeros, as a torn write does.
-#[test]
-fn a_flipped_bit_is_damage_also_in_a_last_entry_that_ends_in_zeros() {
-    let disk = SimDisk::new(1);
-    let (journal, _) = journal(&disk, None).expect("opened");
-    let mut logs = [open(&disk, GROUP, None).expect("opened").0];
-    let last = LogWrite::Append(entry(Position::START, 1, "data\0\0\0\0\0\0"));
-    let writes = |_| vec![LogWrite::HardState(VOTE), last.clone()];
-    assert_eq!(write_together(&journal, &mut logs, writes), [true]);
-    set_len(&disk, &dir(GROUP).join("msgs/1.blk"), 0);
-    let part = dir(JOURNAL_DIR).join("1");
-    for offset in 0..disk.read(&part).expect("there").len() {
-        let disk = disk.fork(0);
-        disk.flip_bit(&part, offset, (offset % 8) as u8);
-        let found = recover(&disk, &None).expect("opened");
-        assert_ne!(found.condition, Condition::Sound, "offset {offset}: {found:?}");
-    }
-}
-
 #[test]
 fn a_last_write_that_ends_early_or_in_zeros_is_no_damage() {
     for keys in with_and_without_keys() {
         for (in_journal, has_zeros) in [(false, false), (false, true), (true, false), (true, true)]
         {
-            let (disk, path) = only_copy(&keys, in_journal);
-            let len = disk.metadata(&path).expect("there").len;
+            let (disk, path, len) = only_copy(&keys, in_journal);
             for missing in 8..80 {
                 let disk = disk.fork(0);
                 set_len(&disk, &path, len - missing);
@@ -428,14 +385,15 @@ fn a_last_write_that_ends_early_or_in_zeros_is_no_damage() {
 }
 
 #[test]
-fn a_gap_that_the_journal_fills_costs_no_entry_behind_it() {
-    let disk = recent_entries(&None, &[true, true, false, false]);
+fn the_journal_repairs_a_flipped_bit_in_the_entries_that_it_has() {
+    let disk = recent_entries(&None, true);
     let block = dir(GROUP).join("msgs/1.blk");
-    for offset in 0..disk.read(&block).expect("there").len() / 2 {
+    let len = disk.read(&block).expect("there").len();
+    for offset in len / 3..len {
         let disk = disk.fork(0);
         disk.flip_bit(&block, offset, 0);
         let found = recover(&disk, &None).expect("opened");
-        let expected = (Position::new(1, 4), Condition::Sound);
+        let expected = (Position::new(1, 3), Condition::Sound);
         assert_eq!((found.log.last(), found.condition), expected, "offset {offset}");
     }
 }
@@ -443,17 +401,13 @@ fn a_gap_that_the_journal_fills_costs_no_entry_behind_it() {
 #[test]
 fn offline_recovery_moves_the_journal_into_the_logs() {
     for keys in with_and_without_keys() {
-        let (disk, part) = only_copy(&keys, true);
-        let options = JournalOptions {
-            disk: Arc::new(disk.clone()),
-            dir: GROUPS.into(),
-            keys: keys.clone(),
-            secrets: secrets(),
-            spread: spread(),
-        };
-        assert_eq!(Journal::recover_logs(&options, at(0), &mut Vec::new()), Ok(Vec::new()));
+        let (disk, segment, _) = only_copy(&keys, true);
+        let server = start(&disk, &keys).expect("started");
+        assert_eq!(server.verify(at(0), &mut Vec::new()), Ok(Vec::new()));
         disk.power_loss();
-        assert!(!disk.exists(&part));
-        assert_eq!(open(&disk, GROUP, keys).expect("opened").1.log.last(), Position::new(1, 3));
+        assert!(!disk.exists(&segment));
+        let (_, found) =
+            GroupLog::open(LogOptions { keys, ..options(&disk, GROUP) }, at(0)).expect("opened");
+        assert_eq!(found.log.last(), Position::new(1, 3));
     }
 }

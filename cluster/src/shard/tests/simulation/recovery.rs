@@ -3,10 +3,10 @@
 //! They hit all servers, because an intact replica would hide the loss by repairing it. Clients
 //! pause meanwhile, because their next write would sync the files that recovery has left unsynced.
 
-use crate::raft::storage::JOURNAL_DIR;
 use crate::shard::tests::test_cluster::TestCluster;
 use jetstream::disk::{
-    Disk, Fault, OpenMode, SimDisk, remove_dir_if_exists, remove_file_if_exists,
+    Disk, Fault, JOURNAL_DIR, OpenMode, SimDisk, remove_dir_if_exists, remove_file_if_exists,
+    written_len,
 };
 use jetstream::shard::{Keys, Settings};
 use jetstream::store::file::encryption::Cipher;
@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+const STORE: &str = "/js";
 const LOGS: &str = "/js/$SYS/_js_";
 /// Long enough for an election and a replay.
 const RECOVERY: Duration = Duration::from_millis(1_500);
@@ -101,6 +102,10 @@ pub(super) fn repeat_outages(cluster: &mut TestCluster, random: &mut Random) {
             }
             cluster.start(server);
             disk.set_capacity(None);
+            if is_full && !cluster.runs(server) {
+                // There was no room for what the journal had to restore.
+                cluster.start(server);
+            }
         }
         if outage < last {
             run_until_crashes(cluster, random.duration(2 * RECOVERY));
@@ -132,14 +137,14 @@ pub(super) fn damage_log_tail(
     (0..cluster.servers()).for_each(|server| cluster.kill(server, true));
     let disk = cluster.disk(damaged).clone();
     let files = if random.below(2) == 0 {
-        children(&disk, &Path::new(LOGS).join(JOURNAL_DIR))
+        children(&disk, &Path::new(STORE).join(JOURNAL_DIR))
     } else {
         let groups = children(&disk, Path::new(LOGS));
         let files = groups.iter().flat_map(|group| children(&disk, &group.join("msgs")));
         files.filter(|file| file.extension().is_some_and(|suffix| suffix == "blk")).collect()
     };
     for file in files {
-        let len = disk.metadata(&file).expect("it was listed").len;
+        let len = written_len(&disk.read(&file).expect("it was listed")) as u64;
         let offset = len.saturating_sub(1 + random.below(1_500));
         disk.flip_bit(&file, offset as usize, random.below(8) as u8);
         cluster.record(&format!("flipped a bit at {offset} of {len} in {}", file.display()));
@@ -154,7 +159,7 @@ pub(super) fn restart_without_journal(cluster: &mut TestCluster) {
     for server in 0..cluster.servers() {
         cluster.kill(server, false);
         let disk = cluster.disk(server);
-        remove_dir_if_exists(disk, &Path::new(LOGS).join(JOURNAL_DIR)).expect("the disk works");
+        remove_dir_if_exists(disk, &Path::new(STORE).join(JOURNAL_DIR)).expect("the disk works");
         for group in children(disk, Path::new(LOGS)) {
             remove_file_if_exists(disk, &group.join("mark.idx")).expect("the disk works");
         }
@@ -166,9 +171,9 @@ fn children(disk: &SimDisk, dir: &Path) -> Vec<PathBuf> {
     disk.list(dir).unwrap_or_default().iter().map(|entry| dir.join(&entry.name)).collect()
 }
 
-/// Such logs were once opened without the entries that only the journal had.
+/// Logs were once opened without the entries that only the journal had.
 #[test]
-fn a_log_whose_replay_failed_at_the_start_is_replayed_before_it_is_opened() {
+fn a_server_does_not_start_before_it_has_room_to_replay_its_journal() {
     let mut cluster = TestCluster::new(3);
     for name in ["S", "T"] {
         let config = json!({ "name": name, "num_replicas": 3 });
@@ -191,9 +196,11 @@ fn a_log_whose_replay_failed_at_the_start_is_replayed_before_it_is_opened() {
     for server in 0..3 {
         cluster.disk(server).fill_up();
         cluster.start(server);
+        assert!(!cluster.runs(server));
         cluster.disk(server).set_capacity(None);
+        cluster.start(server);
     }
-    assert!(cluster.log().contains("Could not take over 'S-"), "{}", cluster.log());
+    assert!(cluster.log().contains("from the journal"), "{}", cluster.log());
     cluster.run_for(Duration::from_secs(30));
     for name in ["S", "T"] {
         assert_eq!(cluster.common_content(name), Ok(BTreeMap::from([(1, "kept".to_owned())])));

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use super::encryption::{Cipher, EncryptionConfig};
 use super::{FileStore, FileStoreOptions};
 use crate::config::{StorageType, StoreCompression, StreamConfig};
-use crate::disk::{Disk, OpenMode, SimDisk};
+use crate::disk::{Disk, JournaledDisk, OpenMode, SimDisk};
 use crate::store::filter::SubjectFilter;
 use crate::store::{NewMessage, RandomSource, Store, StoreEffect};
 use crate::types::{MessageTtl, StreamSequence, StreamState};
@@ -67,6 +67,8 @@ pub(super) fn filter(text: &str) -> SubjectFilter {
 /// A stream on a simulated disk with a clock of its own.
 pub(super) struct Rig {
     pub disk: SimDisk,
+    /// Each opening recovers and opens a journal first.
+    pub has_journal: bool,
     pub config: StreamConfig,
     pub block_size: u64,
     pub cache_bytes: usize,
@@ -92,6 +94,7 @@ impl Rig {
         edit(&mut config);
         let mut rig = Rig {
             disk: SimDisk::new(7),
+            has_journal: false,
             config,
             block_size: 0,
             cache_bytes: super::DEFAULT_CACHE_BYTES,
@@ -181,8 +184,15 @@ impl Rig {
     }
 
     pub fn try_open(&mut self) -> Result<(), super::OpenError> {
-        let store =
-            FileStore::open(self.options(), self.config.clone(), Timestamp::from_nanos(self.now))?;
+        let mut options = self.options();
+        if self.has_journal {
+            options.disk = Arc::new(JournaledDisk::new(options.disk, "/jetstream".into()));
+            let journal = options.disk.journal().unwrap();
+            let failed = |error| super::disk_error("recover", &Rig::dir(), &error);
+            assert!(!journal.recover(|| Ok(())).map_err(failed)?.is_damaged);
+            journal.open();
+        }
+        let store = FileStore::open(options, self.config.clone(), Timestamp::from_nanos(self.now))?;
         self.store = Some(store);
         self.opened = self.effects();
         self.store().check_invariants();

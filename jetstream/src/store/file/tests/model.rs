@@ -398,7 +398,7 @@ fn split_sync(
             }
             rig.store().end_sync()?;
             // Files that it unlinked at its end are gone for good with the next one.
-            if !rig.store().names_changed {
+            if rig.store().names == crate::store::file::sync::Names::Synced {
                 history.states.drain(..states);
             }
         }
@@ -468,17 +468,29 @@ fn store_behaves_like_its_model() {
 
 #[test]
 fn store_survives_a_crash_at_any_call() {
-    crash_often(&seeds(SEEDS, &FOUND), false);
+    crash_often(&seeds(SEEDS, &FOUND), false, false);
 }
 
 #[test]
 fn store_survives_a_crash_with_a_sync_under_way() {
-    crash_often(&seeds(SEEDS / 2, &FOUND_BESIDE_SYNCS), true);
+    crash_often(&seeds(SEEDS / 2, &FOUND_BESIDE_SYNCS), true, false);
 }
 
-fn crash_often(seeds: &[u64], splits: bool) {
+#[test]
+fn store_survives_a_crash_with_a_journal() {
+    for splits in [false, true] {
+        crash_often(&seeds(SEEDS / 2, &[]), splits, true);
+    }
+}
+
+fn crash_often(seeds: &[u64], splits: bool, has_journal: bool) {
     for &seed in seeds {
         let mut rig = rig_for(seed);
+        if has_journal {
+            rig.close_roughly();
+            (rig.disk, rig.has_journal) = (SimDisk::new(seed), true);
+            rig.open();
+        }
         let mut random = TestRandom(seed);
         let mut model = Model::default();
         let mut history = History::new(&model, splits);

@@ -1,0 +1,122 @@
+//! One commit: the changes of any number of jobs, which become durable with one sync.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::RwLockReadGuard;
+
+use super::format::{ANCHOR_LEN, Kind, put_record};
+use super::{Journal, MAX_JOB_BYTES};
+use crate::disk::{DiskFile, OpenMode, read_full_at, staging_path, write_new};
+
+/// Collects records. An error of any method means that the change cannot go through the journal.
+///
+/// Invariant: while it exists no epoch ends, so no checkpoint runs between a record and the rename
+/// that carries it out.
+pub(in crate::disk) struct Commit<'a> {
+    journal: &'a Journal,
+    records: Vec<u8>,
+    _epoch: RwLockReadGuard<'a, ()>,
+}
+
+fn unfit() -> io::Error {
+    io::ErrorKind::Unsupported.into()
+}
+
+fn read_range(file: &dyn DiskFile, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let len = range.end.checked_sub(range.start).filter(|len| *len <= MAX_JOB_BYTES + ANCHOR_LEN);
+    let mut data = vec![0; len.ok_or_else(unfit)? as usize];
+    if read_full_at(file, &mut data, range.start)? < data.len() { Err(unfit()) } else { Ok(data) }
+}
+
+impl<'a> Commit<'a> {
+    pub(super) fn new(journal: &'a Journal, epoch: RwLockReadGuard<'a, ()>) -> Commit<'a> {
+        Commit { journal, records: Vec::new(), _epoch: epoch }
+    }
+
+    /// Keeps the records that `add` adds, unless it fails.
+    pub fn all_or_none<T>(&mut self, add: impl FnOnce(&mut Self) -> io::Result<T>) -> Option<T> {
+        let len = self.records.len();
+        add(self).inspect_err(|_| self.records.truncate(len)).ok()
+    }
+
+    fn add(&mut self, kind: Kind, path: &Path, offset: u64, data: &[u8]) -> io::Result<()> {
+        let relative = path.strip_prefix(&self.journal.root).map_err(|_| unfit())?;
+        let end = offset.saturating_sub(ANCHOR_LEN) + data.len() as u64;
+        let epoch = self.journal.live().add(path, kind, end).ok_or_else(unfit)?;
+        put_record(&mut self.records, (kind, epoch, offset), relative, data);
+        Ok(())
+    }
+
+    /// Adds bytes that were written to a file. All before them must be durable.
+    pub fn add_written(
+        &mut self,
+        path: &Path,
+        file: Option<&dyn DiskFile>,
+        range: Range<u64>,
+    ) -> io::Result<()> {
+        let anchored = range.start.saturating_sub(ANCHOR_LEN)..range.end;
+        let data = match file {
+            Some(file) => read_range(file, anchored)?,
+            None => read_range(&*self.journal.disk.open(path, OpenMode::Read)?, anchored)?,
+        };
+        self.add(Kind::Append, path, range.start, &data)
+    }
+
+    /// Adds a new file as it is now.
+    pub fn add_new_file(&mut self, path: &Path) -> io::Result<()> {
+        let data = self.read(path)?;
+        self.add(Kind::Create, path, 0, &data)
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.journal.disk.open(path, OpenMode::Read)?;
+        read_range(&*file, 0..file.len()?)
+    }
+
+    /// Adds a new directory with its files, and `depth` levels of directories. Deeper ones belong
+    /// to others, who may have synced files there that the journal does not know.
+    pub fn add_new_dir(&mut self, dir: &Path, depth: usize) -> io::Result<()> {
+        self.add(Kind::Dir, dir, 0, &[])?;
+        for entry in self.journal.disk.list(dir)? {
+            let path = dir.join(&entry.name);
+            if entry.is_dir {
+                self.add_new_dir(&path, depth.checked_sub(1).ok_or_else(unfit)?)?;
+            } else if !super::is_staged(&path) {
+                self.add_new_file(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the new content of a file, and stages it for [`Commit::rename_staged`].
+    pub fn add_replacement(&mut self, path: &Path, content: &[u8]) -> io::Result<()> {
+        if content.len() as u64 > MAX_JOB_BYTES {
+            return Err(unfit());
+        }
+        self.add_whole(path, content)?;
+        // Before the sync: a record for which the disk has no room would stop the next start.
+        write_new(&*self.journal.disk, &staging_path(path), content)
+    }
+
+    /// The same for content that is staged already.
+    pub fn add_staged(&mut self, path: &Path) -> io::Result<()> {
+        let content = self.read(&staging_path(path))?;
+        self.add_whole(path, &content)
+    }
+
+    fn add_whole(&mut self, path: &Path, content: &[u8]) -> io::Result<()> {
+        let kind = if self.journal.disk.exists(path) { Kind::Replace } else { Kind::Put };
+        self.add(kind, path, 0, content)
+    }
+
+    /// Makes the records durable. Returns false if they may not be.
+    pub fn sync(&mut self) -> bool {
+        self.records.is_empty() || self.journal.write(&self.records)
+    }
+
+    /// Puts staged content in place, after [`Commit::sync`].
+    pub fn rename_staged(&self, path: &Path) -> io::Result<()> {
+        self.journal.disk.rename(&staging_path(path), path)
+    }
+}

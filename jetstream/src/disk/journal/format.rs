@@ -1,0 +1,237 @@
+//! The bytes of a segment. Integers are little-endian.
+//!
+//! ```text
+//! segment  frames, each at a multiple of 16 bytes; then zeros
+//! frame    0 u32 length of body · 4 u32 checksum of length, offset and segment number
+//!          8 XXH64 of the body, seeded with the segment number · 16 body: records, then 0xff
+//! record   0 u8 kind · 1 u64 epoch · 9 u64 offset · 17 u32 length of path · 21 u32 length of data
+//!          25 path, relative to the store directory · data
+//! ```
+//!
+//! A frame is synced before the next one is written, so only the last one can be torn. It counts as
+//! torn if a part of it still has the zeros that it was written over. Any other bad frame is damage.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+use bytes::{Buf, BufMut, Bytes};
+use xxhash_rust::xxh64::xxh64;
+
+/// Frames are aligned to this too, so that no header spans two sectors.
+const FRAME_HEADER_LEN: usize = 16;
+const RECORD_HEADER_LEN: usize = 25;
+/// Ends a body. No single flipped bit makes it zero.
+const END: u8 = 0xff;
+/// The least that a disk writes atomically.
+const SECTOR_LEN: usize = 512;
+/// The bytes before its offset that a [`Kind::Append`] repeats: the checksum of a block's previous record.
+pub(super) const ANCHOR_LEN: u64 = 8;
+
+/// What a record says about its path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kind {
+    /// It is a directory.
+    Dir = 1,
+    /// It is a file that begins with the data.
+    Create,
+    /// If the file exists, it has the data at the offset. The data begins with the anchor.
+    Append,
+    /// It is a file with exactly the data.
+    Put,
+    /// If the file exists, it has exactly the data.
+    Replace,
+    /// The records of this path and all below it are void, up to and including the epoch.
+    Forget,
+}
+
+#[derive(Debug)]
+pub(super) struct Record {
+    pub kind: Kind,
+    pub epoch: u64,
+    pub offset: u64,
+    pub path: PathBuf,
+    pub data: Bytes,
+}
+
+/// Appends a record. The journal's limits keep all lengths far below 4 GiB.
+pub(super) fn put_record(
+    out: &mut Vec<u8>,
+    (kind, epoch, offset): (Kind, u64, u64),
+    path: &Path,
+    data: &[u8],
+) {
+    let path = path.as_os_str().as_bytes();
+    out.put_u8(kind as u8);
+    out.put_u64_le(epoch);
+    out.put_u64_le(offset);
+    out.put_u32_le(path.len() as u32);
+    out.put_u32_le(data.len() as u32);
+    out.put_slice(path);
+    out.put_slice(data);
+}
+
+fn take_record(body: &mut Bytes) -> Option<Record> {
+    use Kind::*;
+    if body.len() < RECORD_HEADER_LEN {
+        return None;
+    }
+    let (kind, epoch, offset) = (body.get_u8(), body.get_u64_le(), body.get_u64_le());
+    let kind =
+        [Dir, Create, Append, Put, Replace, Forget].into_iter().find(|it| *it as u8 == kind)?;
+    let (path_len, data_len) = (body.get_u32_le() as usize, body.get_u32_le() as usize);
+    if body.len() < path_len.checked_add(data_len)? {
+        return None;
+    }
+    let path = PathBuf::from(OsStr::from_bytes(&body.split_to(path_len)));
+    let is_inside = path.components().all(|part| matches!(part, Component::Normal(_)));
+    is_inside.then(|| Record { kind, epoch, offset, path, data: body.split_to(data_len) })
+}
+
+fn header_checksum(len: u32, offset: u64, segment: u64) -> u32 {
+    let fields = [u64::from(len).to_le_bytes(), offset.to_le_bytes()];
+    xxh64(fields.as_flattened(), segment) as u32
+}
+
+/// The frame of `records` that is written at `offset` of a segment, with its padding.
+pub(super) fn frame(records: &[u8], offset: u64, segment: u64) -> Vec<u8> {
+    let len = records.len() + 1;
+    let padded = (FRAME_HEADER_LEN + len).next_multiple_of(FRAME_HEADER_LEN);
+    let mut frame = Vec::with_capacity(padded);
+    frame.put_u32_le(len as u32);
+    frame.put_u32_le(header_checksum(len as u32, offset, segment));
+    frame.put_u64_le(0);
+    frame.put_slice(records);
+    frame.put_u8(END);
+    let (header, body) = frame.split_at_mut(FRAME_HEADER_LEN);
+    header[8..].copy_from_slice(&xxh64(body, segment).to_le_bytes());
+    frame.resize(padded, 0);
+    frame
+}
+
+/// Length and checksum of the body, if a valid header is at `offset`.
+fn header_at(content: &[u8], offset: usize, segment: u64) -> Option<(usize, u64)> {
+    let mut header = content.get(offset..)?.get(..FRAME_HEADER_LEN)?;
+    let (len, checksum) = (header.get_u32_le(), header.get_u32_le());
+    (len > 0 && checksum == header_checksum(len, offset as u64, segment))
+        .then(|| (len as usize, header.get_u64_le()))
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
+/// Adds the records of a segment's valid frames. Returns false if the segment is damaged.
+///
+/// # Errors
+/// A valid frame has a record that this version does not know.
+pub(super) fn read_segment(
+    content: &Bytes,
+    segment: u64,
+    records: &mut Vec<Record>,
+) -> io::Result<bool> {
+    let from = |offset: usize| content.get(offset..).unwrap_or_default();
+    let (mut offset, mut is_intact) = (0, true);
+    while let Some((len, checksum)) = header_at(content, offset, segment) {
+        let start = offset + FRAME_HEADER_LEN;
+        let Some(body) = from(start).get(..len) else { return Ok(is_intact) };
+        offset = (start + len).next_multiple_of(FRAME_HEADER_LEN);
+        if xxh64(body, segment) != checksum {
+            let sectors = body.get(start.next_multiple_of(SECTOR_LEN) - start..);
+            let has_hole = sectors.unwrap_or_default().chunks_exact(SECTOR_LEN).any(is_zero);
+            is_intact &= (body.last() == Some(&0) || has_hole) && is_zero(from(offset));
+            continue;
+        }
+        let mut body = content.slice(start..start + len - 1);
+        while !body.is_empty() {
+            let unknown = || io::Error::other("the journal was written by a newer server");
+            records.push(take_record(&mut body).ok_or_else(unknown)?);
+        }
+    }
+    // Nothing behind a bad header is replayed: what looks like a frame there may be a client's payload.
+    let (header, rest) = from(offset).split_at_checked(FRAME_HEADER_LEN).unwrap_or_default();
+    let mut later = (offset..content.len()).step_by(FRAME_HEADER_LEN);
+    let is_torn = is_zero(rest)
+        || (is_zero(header) && later.all(|at| header_at(content, at, segment).is_none()));
+    Ok(is_intact && is_torn)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    /// A segment with one frame for each length of data, and where the last frame begins and ends.
+    fn segment(lens: &[usize]) -> (Vec<u8>, usize, usize) {
+        let (mut content, mut last) = (Vec::new(), 0);
+        for len in lens {
+            let mut records = Vec::new();
+            put_record(&mut records, (Kind::Put, 1, 0), Path::new("a/b"), &vec![7; *len]);
+            last = content.len();
+            content.extend(frame(&records, last as u64, 9));
+        }
+        let end = content.iter().rposition(|byte| *byte == END).expect("a frame") + 1;
+        content.resize(content.len() + 100, 0);
+        (content, last, end)
+    }
+
+    /// How many records are found, and whether the segment is intact.
+    fn read(content: Vec<u8>) -> (usize, bool) {
+        let mut records = Vec::new();
+        let is_intact = read_segment(&content.into(), 9, &mut records).expect("known records");
+        (records.len(), is_intact)
+    }
+
+    #[test]
+    fn a_flipped_bit_is_damage_unless_it_costs_no_record() {
+        let (content, ..) = segment(&[3, 40, 5]);
+        assert_eq!(read(content.clone()), (3, true));
+        for bit in 0..content.len() * 8 {
+            let mut flipped = content.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            let (found, is_intact) = read(flipped);
+            assert!(found == 3 || !is_intact, "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn a_last_frame_that_ends_early_or_in_zeros_is_torn() {
+        let (content, last, end) = segment(&[3, 40]);
+        for kept in last..end {
+            let mut cut = content[..kept].to_vec();
+            assert_eq!(read(cut.clone()), (1, true), "{kept}");
+            cut.resize(content.len(), 0);
+            assert_eq!(read(cut), (1, true), "{kept}");
+        }
+    }
+
+    #[test]
+    fn a_sector_that_was_not_written_is_a_tear_only_in_the_last_frame() {
+        for (lens, expected) in [(&[3, 2_000][..], true), (&[3, 2_000, 1_000], false)] {
+            let (content, ..) = segment(lens);
+            let second = segment(&[3, 2_000]).1;
+            for sector in 0..4 {
+                let mut holed = content.clone();
+                holed[(sector * SECTOR_LEN).max(second)..(sector + 1) * SECTOR_LEN].fill(0);
+                assert_eq!(read(holed).1, expected, "{lens:?}, sector {sector}");
+            }
+        }
+    }
+
+    #[test]
+    fn no_record_leads_out_of_the_store() {
+        for path in ["../a", "/a", "a/../../b"] {
+            let mut records = Vec::new();
+            put_record(&mut records, (Kind::Put, 1, 0), Path::new(path), b"x");
+            assert!(read_segment(&frame(&records, 0, 9).into(), 9, &mut Vec::new()).is_err());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_body_is_survived(records in prop::collection::vec(0..8u8, 0..80)) {
+            let _ = read_segment(&frame(&records, 0, 9).into(), 9, &mut Vec::new());
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The disk of a store with a journal. It keeps every record true of its file.
+//!
+//! | Call | Would break | So it |
+//! |---|---|---|
+//! | overwrite, truncate, rename a live file | replay would write old bytes into other content | settles the file first |
+//! | sync something young | replay would recreate it without what was synced | settles it first |
+//! | remove a file that is younger than its directory | it alone would come back | settles it first |
+//! | remove anything else | nothing: replay skips it, or undoes the whole removal | records the removal |
+//! | sync a directory after a removal | replay would undo the removal | settles what was removed |
+//! | create what was removed | replay would mix the two | settles what was removed first |
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::{Journal, is_staged};
+use crate::disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
+
+/// A disk whose small [`DiskJob`](crate::disk::DiskJob)s share the syncs of a [`Journal`], once
+/// that is [open](Journal::open).
+#[derive(Debug)]
+pub struct JournaledDisk(Arc<Journal>);
+
+impl JournaledDisk {
+    /// Wraps `disk` for the store directory `root`. Touches no file.
+    pub fn new(disk: SharedDisk, root: PathBuf) -> JournaledDisk {
+        JournaledDisk(Arc::new(Journal::new(disk, root)))
+    }
+
+    fn before_creating(&self, path: &Path) -> io::Result<()> {
+        let live = self.0.live();
+        let removed: Vec<&Path> = live.removed_above(path).filter(|it| live.covers(it)).collect();
+        drop(live);
+        self.0.settle(&removed, None)
+    }
+}
+
+impl Disk for JournaledDisk {
+    fn journal(&self) -> Option<&Journal> {
+        Some(&self.0)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
+        match mode {
+            OpenMode::Read => return self.0.disk.open(path, mode),
+            OpenMode::ReadWrite => {}
+            OpenMode::Create => self.before_creating(path)?,
+            OpenMode::CreateTruncate => {
+                self.before_creating(path)?;
+                self.0.settle_if(path, |live| live.covers(path))?;
+            }
+        }
+        let (file, journal) = (self.0.disk.open(path, mode)?, self.0.clone());
+        Ok(Box::new(GuardedFile { file, journal, path: path.into(), end: u64::MAX.into() }))
+    }
+
+    fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        self.before_creating(path)?;
+        self.0.disk.create_dir_all(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        self.0.disk.list(dir)
+    }
+
+    fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        self.0.disk.metadata(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.before_creating(to)?;
+        for path in [from, to] {
+            self.0.settle_if(path, |live| live.covers(path))?;
+        }
+        let renamed = self.0.disk.rename(from, to);
+        if !is_staged(from) {
+            self.0.add_removal(from);
+        }
+        renamed
+    }
+
+    fn discard(&self, dir: &Path, to: &Path) -> io::Result<()> {
+        let renamed = self.0.disk.discard(dir, to);
+        self.0.add_removal(dir);
+        renamed
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.before_creating(to)?;
+        self.0.disk.hard_link(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        self.0.settle_if(path, |live| live.is_younger_than_its_dir(path))?;
+        let removed = self.0.disk.remove_file(path);
+        if self.0.live().covers(path) {
+            self.0.add_removal(path);
+        }
+        removed
+    }
+
+    fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        let removed = self.0.disk.remove_dir_all(path);
+        if removed.as_ref().err().is_none_or(|error| error.kind() != io::ErrorKind::NotFound) {
+            self.0.add_removal(path);
+        }
+        removed
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let live = self.0.live();
+        let mut removals = live.removals_below(dir);
+        removals.retain(|(path, _)| path.parent() == Some(dir));
+        let removed = removals.iter().map(|(path, _)| path.as_path()).filter(|it| live.covers(it));
+        let paths: Vec<&Path> = removed.chain(live.is_young(dir).then_some(dir)).collect();
+        drop(live);
+        if paths.is_empty() {
+            self.0.disk.sync_dir(dir)?;
+        } else {
+            self.0.settle(&paths, Some(dir))?;
+        }
+        self.0.live().end_removals(removals);
+        Ok(())
+    }
+
+    fn sync_file_system(&self, dir: &Path) -> io::Result<()> {
+        self.0.checkpoint()?;
+        self.0.disk.sync_file_system(dir)
+    }
+
+    fn free_bytes(&self, path: &Path) -> Option<u64> {
+        self.0.disk.free_bytes(path)
+    }
+
+    fn read_ahead(&self, path: &Path) {
+        self.0.disk.read_ahead(path);
+    }
+}
+
+#[derive(Debug)]
+struct GuardedFile {
+    file: Box<dyn DiskFile>,
+    journal: Arc<Journal>,
+    path: Box<Path>,
+    /// Where the last write has ended. A write that goes on there takes no lock.
+    end: AtomicU64,
+}
+
+impl GuardedFile {
+    fn before_changing(&self, offset: u64) -> io::Result<()> {
+        self.journal.settle_if(&self.path, |live| live.has_bytes_from(&self.path, offset))
+    }
+}
+
+impl DiskFile for GuardedFile {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.file.read_at(buf, offset)
+    }
+
+    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        if self.end.load(Ordering::Relaxed) != offset {
+            self.before_changing(offset)?;
+        }
+        // Only the end of the file is sure to stay behind all that the journal gets later.
+        let is_at_end = self.end.load(Ordering::Relaxed) == offset || self.file.len()? <= offset;
+        let end = if is_at_end { offset.saturating_add(data.len() as u64) } else { u64::MAX };
+        self.end.store(end, Ordering::Relaxed);
+        self.journal.making_room(self.file.write_at(data, offset))
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.before_changing(len)?;
+        self.end.store(u64::MAX, Ordering::Relaxed);
+        self.file.set_len(len)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.journal.settle_if(&self.path, |live| live.is_young(&self.path))?;
+        self.file.sync_data().inspect_err(|error| {
+            if self.journal.live().covers(&self.path) {
+                self.journal.fail(&self.path, error);
+            }
+        })
+    }
+
+    fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.journal.making_room(self.file.reserve(offset, len))
+    }
+
+    fn may_stay_open(&self) -> bool {
+        self.file.may_stay_open()
+    }
+}

@@ -1,0 +1,163 @@
+//! Which paths the journal has records of. Such a path is *live*; one whose name is durable only
+//! through the journal is also *young*.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+
+use super::format::Kind;
+
+#[derive(Debug, Default)]
+struct Live {
+    /// The epoch of its last record.
+    epoch: u64,
+    /// The epoch of the record that creates it, if it is young.
+    created: Option<u64>,
+    /// Where its recorded bytes end.
+    len: u64,
+    is_dir: bool,
+    /// Another file was renamed over it.
+    is_replaced: bool,
+}
+
+/// What has to be synced before records can be dropped.
+#[derive(Debug, Default)]
+pub(super) struct Unsynced {
+    pub files: Vec<PathBuf>,
+    pub dirs: BTreeSet<PathBuf>,
+}
+
+/// The paths that were removed or renamed at some time, each with the number of that removal.
+pub(super) type Removals = Vec<(PathBuf, u64)>;
+
+/// Invariant: a path is in `paths` from before its record is written until no replay would apply
+/// that record. It is in `removed` from its removal until that is durable.
+#[derive(Debug, Default)]
+pub(super) struct LivePaths {
+    /// Records are dropped by whole epochs. No commit spans two.
+    epoch: u64,
+    paths: BTreeMap<PathBuf, Live>,
+    removed: BTreeMap<PathBuf, u64>,
+    removals: u64,
+}
+
+/// The entries at and below `path`, which follow each other in the order of paths.
+fn below<'a, T>(
+    map: &'a BTreeMap<PathBuf, T>,
+    path: &'a Path,
+) -> impl Iterator<Item = (&'a PathBuf, &'a T)> {
+    let from = map.range::<Path, _>((Bound::Included(path), Bound::Unbounded));
+    from.take_while(move |(other, _)| other.starts_with(path))
+}
+
+impl LivePaths {
+    pub fn len(&self) -> usize {
+        self.paths.len() + self.removed.len()
+    }
+
+    /// Registers a record that ends at `len`, and returns its epoch. `None` if the path may still
+    /// be a predecessor's after a crash, so that replay would mix the two.
+    pub fn add(&mut self, path: &Path, kind: Kind, len: u64) -> Option<u64> {
+        if self.removed_above(path).next().is_some() {
+            return None;
+        }
+        let live = match self.paths.get_mut(path) {
+            Some(live) => live,
+            None => self.paths.entry(path.to_owned()).or_default(),
+        };
+        (live.epoch, live.len) = (self.epoch, live.len.max(len));
+        live.is_dir = kind == Kind::Dir;
+        live.is_replaced |= matches!(kind, Kind::Put | Kind::Replace);
+        if matches!(kind, Kind::Dir | Kind::Create | Kind::Put) {
+            live.created.get_or_insert(self.epoch);
+        }
+        Some(self.epoch)
+    }
+
+    /// Whether anything at or below `path` is live.
+    pub fn covers(&self, path: &Path) -> bool {
+        below(&self.paths, path).next().is_some()
+    }
+
+    /// Whether replay would overwrite a change of the file from `offset` on.
+    pub fn has_bytes_from(&self, path: &Path, offset: u64) -> bool {
+        self.paths.get(path).is_some_and(|live| offset < live.len || live.is_replaced)
+    }
+
+    fn created(&self, path: &Path) -> Option<u64> {
+        self.paths.get(path)?.created
+    }
+
+    pub fn is_young(&self, path: &Path) -> bool {
+        self.created(path).is_some()
+    }
+
+    /// Whether replay would bring a file back on its own, and not only with its whole directory.
+    pub fn is_younger_than_its_dir(&self, path: &Path) -> bool {
+        self.is_young(path) && self.created(path) != path.parent().and_then(|dir| self.created(dir))
+    }
+
+    /// The outermost young directory around `path`, or else `path`. Replay recreates such a
+    /// directory from its records alone, so no part of it can be forgotten before the whole.
+    pub fn young_root<'a>(&self, path: &'a Path) -> &'a Path {
+        path.ancestors().filter(|above| self.is_young(above)).last().unwrap_or(path)
+    }
+
+    /// Records a removal that is not durable yet.
+    pub fn add_removal(&mut self, path: &Path) {
+        self.removals += 1;
+        self.removed.insert(path.to_owned(), self.removals);
+    }
+
+    /// The paths at and above `path` whose removal is not durable yet.
+    pub fn removed_above<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
+        let depth = if self.removed.is_empty() { 0 } else { usize::MAX };
+        path.ancestors().take(depth).filter(|above| self.removed.contains_key(*above))
+    }
+
+    /// The removals at and below `path`.
+    pub fn removals_below(&self, path: &Path) -> Removals {
+        below(&self.removed, path).map(|(path, number)| (path.clone(), *number)).collect()
+    }
+
+    /// Records that these removals are durable.
+    pub fn end_removals(&mut self, removals: Removals) {
+        for (path, number) in removals {
+            if self.removed.get(&path) == Some(&number) {
+                self.removed.remove(&path);
+            }
+        }
+    }
+
+    /// Ends the epoch, and returns it.
+    pub fn end_epoch(&mut self) -> u64 {
+        self.epoch += 1;
+        self.epoch - 1
+    }
+
+    /// Adds what is durable only through the records at and below `path`.
+    pub fn add_unsynced(&self, path: &Path, unsynced: &mut Unsynced) {
+        for (path, live) in below(&self.paths, path) {
+            if live.is_dir {
+                unsynced.dirs.insert(path.clone());
+            } else {
+                unsynced.files.push(path.clone());
+            }
+            if live.is_replaced || live.created.is_some() {
+                unsynced.dirs.extend(path.parent().map(Path::to_owned));
+            }
+        }
+    }
+
+    /// Records that the records at and below `path` are gone, up to and including `epoch`.
+    pub fn forget(&mut self, path: &Path, epoch: u64) {
+        let affected: Vec<PathBuf> = below(&self.paths, path).map(|(it, _)| it.clone()).collect();
+        for path in affected {
+            if let Some(live) = self.paths.get_mut(&path).filter(|live| live.epoch > epoch) {
+                live.created.take_if(|created| *created <= epoch);
+            } else {
+                self.paths.remove(&path);
+            }
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! The journal under a small store of its own, which uses every kind of record and every call that conflicts with one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::*;
+use crate::disk::{Disk, DiskJob, Durability, Fault, SimDisk, hide_dir, write_new};
+use crate::util::random::Random;
+
+const ROOT: &str = "/js";
+
+/// The files of one directory of the store, by their paths in it.
+type Files = BTreeMap<String, Vec<u8>>;
+
+struct Store {
+    sim: SimDisk,
+    disk: SharedDisk,
+}
+
+fn dir(name: &str) -> PathBuf {
+    Path::new(ROOT).join("streams").join(name)
+}
+
+fn run(job: &DiskJob) -> io::Result<()> {
+    job.run().map_err(|failure| failure.error())
+}
+
+impl Store {
+    fn new(seed: u64) -> Store {
+        let sim = SimDisk::new(seed);
+        sim.create_dir_all(&dir("")).expect("made");
+        sim.sync_all();
+        Store::recover(&sim).expect("an empty store").0
+    }
+
+    fn recover(sim: &SimDisk) -> io::Result<(Store, Replayed)> {
+        let disk = JournaledDisk::new(Arc::new(sim.clone()), ROOT.into());
+        let store = Store { sim: sim.clone(), disk: Arc::new(disk) };
+        let replayed = store.journal().recover(|| Ok(()))?;
+        store.journal().open();
+        Ok((store, replayed))
+    }
+
+    fn after_power_loss(&self) -> (Store, Replayed) {
+        self.sim.power_loss();
+        Store::recover(&self.sim).expect("recovered")
+    }
+
+    fn journal(&self) -> &Journal {
+        self.disk.journal().expect("it has one")
+    }
+
+    fn syncs(&self) -> u64 {
+        self.sim.sync_counts().files + self.sim.sync_counts().directories
+    }
+
+    fn create(&self, name: &str, meta: &[u8]) -> io::Result<DiskJob> {
+        self.disk.create_dir_all(&dir(name).join("msgs"))?;
+        write_new(&*self.disk, &dir(name).join("meta"), meta)?;
+        let mut job = DiskJob::default();
+        job.creates(dir(name));
+        job.sync_named(self.disk.clone(), dir(name).join("meta"));
+        job.sync_dir(self.disk.clone(), dir(name));
+        job.sync_dir(self.disk.clone(), dir(""));
+        Ok(job)
+    }
+
+    fn append(&self, path: &Path, bytes: &[u8]) -> io::Result<DiskJob> {
+        let is_new = !self.disk.exists(path);
+        let file = self.disk.open(path, OpenMode::Create)?;
+        let (len, mut job) = (file.len()?, DiskJob::default());
+        file.write_at(bytes, len)?;
+        let range = len..len + bytes.len() as u64;
+        job.sync_written(self.disk.clone(), path.into(), Some(file.into()), range);
+        if is_new {
+            job.sync_added(self.disk.clone(), path.with_file_name(""), vec![path.into()]);
+        }
+        Ok(job)
+    }
+
+    fn replace(&self, name: &str, content: &[u8]) -> DiskJob {
+        let mut job = DiskJob::default();
+        let files = vec![(dir(name).join("state"), content.to_vec())];
+        job.replace_together(self.disk.clone(), dir(name), files);
+        job
+    }
+
+    fn files(&self, name: &str) -> Files {
+        let mut files = Files::new();
+        for prefix in ["", "msgs/"] {
+            let entries = self.sim.list(&dir(name).join(prefix)).unwrap_or_default();
+            for entry in entries.iter().filter(|it| !it.is_dir && !it.name.ends_with(".tmp")) {
+                let path = format!("{prefix}{}", entry.name);
+                files.insert(path.clone(), self.sim.read(&dir(name).join(path)).expect("listed"));
+            }
+        }
+        files
+    }
+
+    /// A store with a directory `S`, whose first block and state are durable in their own files.
+    fn with_old_files() -> (Store, PathBuf) {
+        let (store, block) = (Store::new(1), dir("S").join("msgs/1"));
+        run(&store.create("S", b"meta").expect("made")).expect("synced");
+        run(&store.append(&block, b"the first message").expect("written")).expect("synced");
+        run(&store.replace("S", b"old")).expect("synced");
+        store.journal().checkpoint().expect("synced");
+        (store, block)
+    }
+}
+
+/// Makes one durable change of a directory. `files` first becomes what the change leads to.
+fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> io::Result<()> {
+    let (disk, kind) = (&store.disk, random.below(20));
+    let len = if random.below(12) == 0 { MAX_JOB_BYTES + 1 } else { 1 + random.below(40) };
+    let bytes = vec![1 + random.below(250) as u8; len as usize];
+    let block = format!("msgs/{}", random.below(3));
+    let (path, msgs) = (dir(name).join(&block), dir(name).join("msgs"));
+    if !files.contains_key("meta") || kind < 2 {
+        *files = if kind == 0 { Files::new() } else { [("meta".into(), bytes.clone())].into() };
+        let exists = disk.exists(&dir(name));
+        let removal = exists.then(|| hide_dir(disk, &dir(name), name.as_ref())).transpose()?;
+        // A successor does not wait for the removal.
+        if kind > 0 {
+            run(&store.create(name, &bytes)?)?;
+        }
+        return removal.map_or(Ok(()), |removal| run(&removal));
+    }
+    match (kind, files.get_mut(&block)) {
+        (2, _) => store.journal().checkpoint(),
+        (3, Some(content)) => {
+            content.clone_from(&bytes);
+            disk.write_atomic(&path, &bytes, Durability::Synced)
+        }
+        (4, Some(content)) => {
+            content.truncate(content.len() / 2);
+            let file = disk.open(&path, OpenMode::ReadWrite)?;
+            file.set_len(content.len() as u64).and_then(|()| file.sync_data())
+        }
+        (5, Some(content)) if !content.is_empty() => {
+            content[0] = bytes[0];
+            let file = disk.open(&path, OpenMode::ReadWrite)?;
+            file.write_at(&bytes[..1], 0).and_then(|()| file.sync_data())
+        }
+        (6, Some(_)) => {
+            files.remove(&block);
+            disk.remove_file(&path).and_then(|()| disk.sync_dir(&msgs))
+        }
+        (7..=10, _) => {
+            files.insert("state".into(), bytes.clone());
+            run(&store.replace(name, &bytes))
+        }
+        _ => {
+            files.entry(block).or_default().extend(&bytes);
+            run(&store.append(&path, &bytes)?)
+        }
+    }
+}
+
+/// Whether a change from `before` to `after` that was cut short may have left `found`.
+fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
+    let is_part = |found: Option<&Vec<u8>>, old: Option<&Vec<u8>>, new: Option<&Vec<u8>>| {
+        let (old, new) = (old.map_or(&[][..], |it| it), new.map_or(&[][..], |it| it));
+        found.is_some_and(|found| found.starts_with(old) && new.starts_with(found))
+    };
+    if after.get("meta") != before.get("meta") {
+        // The old directory as a whole, or nothing of it.
+        let is_new = |(path, content)| is_part(Some(content), None, after.get::<String>(path));
+        return found == before || found.iter().all(is_new);
+    }
+    found.keys().chain(before.keys()).all(|path| {
+        let [found, old, new] = [found, before, after].map(|files| files.get(path));
+        found == old || found == new || (path != "state" && is_part(found, old, new))
+    })
+}
+
+/// `JOURNAL_SEEDS=10000` runs more.
+#[test]
+fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
+    let seeds = std::env::var("JOURNAL_SEEDS").map_or(150, |it| it.parse().expect("a number"));
+    let mut restored = 0;
+    for seed in 0..seeds {
+        let (mut store, mut random) = (Store::new(seed), Random::new(seed));
+        let (sim, names) = (store.sim.clone(), ["A", "B"]);
+        let mut model = [Files::new(), Files::new()];
+        for crash in 0..6 {
+            sim.set_fault(sim.calls() + random.below(150), Fault::Crash);
+            let (at, before) = loop {
+                let at = random.below(2) as usize;
+                let before = model[at].clone();
+                if change(&store, names[at], &mut model[at], &mut random).is_err() {
+                    break (at, before);
+                }
+            };
+            let replayed;
+            (store, replayed) = loop {
+                if random.below(4) == 0 {
+                    sim.kill_process()
+                } else {
+                    sim.power_loss()
+                }
+                sim.set_fault(sim.calls() + random.below(40), Fault::Crash);
+                match Store::recover(&sim) {
+                    Ok(recovered) if !sim.is_crashed() => break recovered,
+                    _ => {}
+                }
+            };
+            let context = format!("seed {seed}, crash {crash}");
+            assert!(!replayed.is_damaged && !replayed.was_stale, "{context}");
+            restored += replayed.restored;
+            assert!(store.files(names[1 - at]) == model[1 - at], "{context}");
+            let found = store.files(names[at]);
+            let lens = |files: &Files| {
+                format!(
+                    "{:?}",
+                    files.iter().map(|(path, it)| (path, it.first(), it.len())).collect::<Vec<_>>()
+                )
+            };
+            let states = [&before, &found, &model[at]].map(lens);
+            assert!(is_between(&found, &before, &model[at]), "{context}: {states:#?}");
+            // A creation that was cut short is repeated.
+            let is_whole = found == before || model[at].get("meta") == before.get("meta");
+            if !is_whole {
+                sim.clear_faults();
+                _ = sim.remove_dir_all(&dir(names[at]));
+                sim.sync_all();
+            }
+            model[at] = store.files(names[at]);
+        }
+    }
+    assert!(restored as u64 > seeds, "the journal was needed for only {restored} files");
+}
+
+#[test]
+fn threads_that_commit_settle_and_checkpoint_at_once_lose_nothing() {
+    for seed in 0..10 {
+        let store = Store::new(seed);
+        let work = |(number, name): (u64, &'static str)| {
+            let (mut files, mut random) = (Files::new(), Random::new(seed * 4 + number));
+            (0..60).for_each(|_| change(&store, name, &mut files, &mut random).expect("changed"));
+            (name, files)
+        };
+        let expected: Vec<_> = std::thread::scope(|scope| {
+            let threads = (0..).zip(["A", "B", "C", "D"]).map(|it| scope.spawn(move || work(it)));
+            threads.collect::<Vec<_>>().into_iter().map(|it| it.join().expect("no panic")).collect()
+        });
+        let (store, _) = store.after_power_loss();
+        expected.iter().for_each(|(name, files)| assert!(store.files(name) == *files, "{seed}"));
+    }
+}
+
+#[test]
+fn creations_appends_and_replacements_share_one_sync() {
+    let (store, block) = Store::with_old_files();
+    let mut jobs =
+        vec![store.append(&block, b"more").expect("written"), store.replace("S", b"new")];
+    jobs.extend(["T", "U"].map(|name| store.create(name, b"meta").expect("made")));
+    jobs.push(store.append(&block.with_file_name("2"), b"next").expect("written"));
+    assert!(jobs.iter().all(DiskJob::shares_syncs));
+    let (syncs, files) = (store.syncs(), |store: &Store| ["S", "T", "U"].map(|it| store.files(it)));
+    DiskJob::run_together(&jobs.iter().collect::<Vec<_>>());
+    assert_eq!(store.syncs(), syncs + 1);
+    let expected = files(&store);
+    assert_eq!(files(&store.after_power_loss().0), expected);
+}
+
+#[test]
+fn a_large_write_goes_only_to_its_own_file() {
+    let (store, block) = Store::with_old_files();
+    let (job, syncs) = (store.append(&block, &[1; 1 << 20]).expect("written"), store.syncs());
+    assert!(!job.shares_syncs());
+    run(&job).expect("synced");
+    assert_eq!((store.syncs(), store.journal().writer.len()), (syncs + 1, Some(0)));
+}
+
+#[test]
+fn on_a_full_disk_a_job_syncs_its_own_file_and_the_journal_returns_with_the_room() {
+    let (store, block) = Store::with_old_files();
+    let job = store.append(&block, b", kept").expect("written");
+    store.sim.fill_up();
+    run(&job).expect("synced");
+    assert_eq!(store.journal().checkpoint_need().0, CheckpointNeed::Now);
+    store.sim.set_capacity(None);
+    store.journal().checkpoint().expect("synced");
+    run(&store.append(&block, b", too").expect("written")).expect("synced");
+    assert!(store.journal().writer.len() > Some(0));
+    assert_eq!(store.after_power_loss().0.files("S")["msgs/1"], b"the first message, kept, too");
+}
+
+#[test]
+fn after_a_failed_sync_no_record_is_dropped_until_the_next_start() {
+    let (store, block) = Store::with_old_files();
+    run(&store.append(&block, b", kept").expect("written")).expect("synced");
+    store.sim.set_fault(store.sim.calls(), Fault::Fail);
+    let file = store.disk.open(&block, OpenMode::ReadWrite).expect("there");
+    assert!(file.sync_data().is_err());
+    assert!(store.journal().close().is_err());
+    // The operating system has dropped the pages.
+    store.sim.open(&block, OpenMode::ReadWrite).and_then(|it| it.set_len(17)).expect("cut");
+    assert_eq!(store.after_power_loss().0.files("S")["msgs/1"], b"the first message, kept");
+}
+
+#[test]
+fn a_journal_is_not_replayed_over_what_a_go_server_has_written() {
+    let (store, _) = Store::with_old_files();
+    run(&store.replace("S", b"ours")).expect("synced");
+    store.sim.remove_dir_all(&Path::new(ROOT).join(WITNESS_DIR)).expect("there");
+    store
+        .sim
+        .write_atomic(&dir("S").join("state"), b"theirs", Durability::Synced)
+        .expect("written");
+    let (store, replayed) = Store::recover(&store.sim).expect("recovered");
+    assert!(replayed.was_stale);
+    assert_eq!(store.files("S")["state"], b"theirs");
+}
+
+#[test]
+fn bytes_are_not_appended_to_another_file() {
+    let (store, block) = Store::with_old_files();
+    run(&store.append(&block, b", more").expect("written")).expect("synced");
+    write_new(&store.sim, &block, b"from an older backup").expect("written");
+    let (store, replayed) = Store::recover(&store.sim).expect("recovered");
+    assert!(replayed.is_damaged);
+    assert_eq!(store.files("S")["msgs/1"], b"from an older backup");
+}
+
+#[test]
+fn a_damaged_journal_overwrites_nothing_and_stays_until_the_damage_is_recorded() {
+    let (store, block) = Store::with_old_files();
+    run(&store.append(&block, b", kept").expect("written")).expect("synced");
+    run(&store.replace("S", b"older")).expect("synced");
+    run(&store.replace("S", b"newer")).expect("synced");
+    store.sim.open(&block, OpenMode::ReadWrite).and_then(|it| it.set_len(17)).expect("cut");
+    let (_, segment) = store.journal().segments().expect("listed").remove(0);
+    let content = store.sim.read(&segment).expect("there");
+    store.sim.flip_bit(&segment, memchr::memmem::find(&content, b"newer").expect("there"), 0);
+    let journal = Journal::new(Arc::new(store.sim.clone()), ROOT.into());
+    assert!(journal.recover(|| Err(io::Error::other("no room"))).is_err());
+    let (store, replayed) = Store::recover(&store.sim).expect("recovered");
+    assert!(replayed.is_damaged);
+    assert_eq!(store.files("S")["msgs/1"], b"the first message, kept");
+    assert_eq!(store.files("S")["state"], b"newer");
+}
+
+#[test]
+fn jobs_sync_their_own_files_while_checkpoints_are_far_behind() {
+    let (store, block) = Store::with_old_files();
+    let mut journaled = 0;
+    while store.journal().begin().is_some() {
+        let bytes = vec![1; MAX_JOB_BYTES as usize];
+        run(&store.append(&block, &bytes).expect("written")).expect("synced");
+        journaled += MAX_JOB_BYTES;
+        assert!(journaled <= MAX_CHECKPOINT_LAG * CHECKPOINT_BYTES);
+    }
+    assert_eq!(store.journal().checkpoint_need().0, CheckpointNeed::Now);
+    store.journal().checkpoint().expect("synced");
+    assert!(store.journal().begin().is_some());
+}

@@ -1,0 +1,77 @@
+//! When the journal gets a checkpoint. Any shard may have written to it, so each keeps a timer, and
+//! the first one that is due runs the job.
+
+use crate::disk::{CheckpointNeed, Journal};
+use crate::shard::scheduler::job::JobClass;
+use crate::shard::{Level, ShardContext};
+use crate::util::clock::ClockStep;
+use crate::util::time::Timestamp;
+use std::time::Duration;
+
+/// How long files may rely on the journal. Each busy one costs a sync in this time.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Invariant: it runs only for the segment in which it was started.
+#[derive(Default)]
+pub(crate) struct CheckpointTimer {
+    at: Option<Timestamp>,
+    segment: u64,
+}
+
+impl CheckpointTimer {
+    /// Follows the journal's state. Returns whether a checkpoint is due.
+    fn poll(&mut self, (need, segment): (CheckpointNeed, u64), now: Timestamp) -> bool {
+        if std::mem::replace(&mut self.segment, segment) != segment || need == CheckpointNeed::None
+        {
+            self.at = None;
+        }
+        if need == CheckpointNeed::Later {
+            self.at.get_or_insert(now.saturating_add(CHECKPOINT_INTERVAL));
+        }
+        self.at.take_if(|at| *at <= now).is_some() || need == CheckpointNeed::Now
+    }
+
+    pub fn deadline(&self) -> Option<Timestamp> {
+        self.at
+    }
+
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(&mut self.at);
+    }
+}
+
+impl ShardContext<'_> {
+    /// Queues a checkpoint if one is due and no other shard runs one.
+    pub(crate) fn spawn_due_checkpoint(&mut self) {
+        let Some(journal) = self.files.disk().journal() else { return };
+        if self.commits.checkpoint.poll(journal.checkpoint_need(), self.now)
+            && journal.claim_checkpoint()
+        {
+            let disk = self.files.disk().clone();
+            let run = move || disk.journal().map_or(Ok(()), Journal::checkpoint);
+            self.jobs.spawn(JobClass::Short, "", run, |_, result, _, out| {
+                if let Err(error) = result {
+                    out.log(Level::Error, &format!("Could not checkpoint the journal: {error}"));
+                }
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use CheckpointNeed::{Later, Now};
+
+    #[test]
+    fn a_checkpoint_by_another_shard_starts_the_interval_anew() {
+        let (mut timer, at) = (CheckpointTimer::default(), Timestamp::from_seconds);
+        assert!(!timer.poll((Later, 1), at(0)));
+        assert!(!timer.poll((Later, 2), at(20)));
+        assert!(!timer.poll((Later, 2), at(49)));
+        assert!(timer.poll((Later, 2), at(50)));
+        assert!(timer.poll((Now, 3), at(51)));
+        assert!(!timer.poll((CheckpointNeed::None, 4), at(52)));
+        assert_eq!(timer.deadline(), None);
+    }
+}

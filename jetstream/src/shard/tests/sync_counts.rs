@@ -1,0 +1,104 @@
+//! How many syncs everyday requests take with the journal, and that they are enough.
+
+use super::*;
+use crate::disk::{Disk, JOURNAL_DIR};
+use std::path::Path;
+
+/// The syncs that the server makes for what `requests` publishes. The bench runs jobs one after
+/// the other, so none of them overlap.
+fn syncs_of(bench: &mut Bench, disk: &SimDisk, requests: impl FnOnce(&mut Bench)) -> u64 {
+    let count = || disk.sync_counts().files + disk.sync_counts().directories;
+    let before = count();
+    requests(bench);
+    bench.settle();
+    count() - before
+}
+
+fn with_queue() -> (Bench, SimDisk) {
+    let disk = SimDisk::new(1);
+    let mut bench = Bench::on(journaled(&disk));
+    bench.create("Q", r#","subjects":["q"],"retention":"workqueue""#);
+    bench.consumer("Q", "c", "");
+    (bench, disk)
+}
+
+fn after_power_loss(bench: Bench, disk: &SimDisk) -> Bench {
+    drop(bench);
+    disk.power_loss();
+    Bench::on(journaled(disk))
+}
+
+#[test]
+fn one_publish_to_each_of_100_streams_takes_one_sync() {
+    let (mut bench, disk) = with_queue();
+    (0..100).for_each(|n| _ = bench.create(&format!("S{n}"), ""));
+    for round in 1..=2 {
+        let publish = |bench: &mut Bench| {
+            (0..100).for_each(|n| bench.publish_in("$G", &format!("S{n}"), "acks", "", "x"));
+        };
+        assert_eq!(syncs_of(&mut bench, &disk, publish), 1);
+        assert_eq!(bench.got("acks").len(), 100 * round);
+    }
+    let mut bench = after_power_loss(bench, &disk);
+    (0..100).for_each(|n| {
+        assert_eq!(bench.api(&format!("STREAM.INFO.S{n}"), "")["state"]["messages"], 2)
+    });
+}
+
+#[test]
+fn a_creation_takes_one_sync() {
+    let (mut bench, disk) = with_queue();
+    assert_eq!(syncs_of(&mut bench, &disk, |bench| _ = bench.create("S", "")), 1);
+    assert_eq!(syncs_of(&mut bench, &disk, |bench| _ = bench.consumer("S", "c", "")), 1);
+    assert_eq!(after_power_loss(bench, &disk).api("CONSUMER.INFO.S.c", "")["name"], "c");
+}
+
+#[test]
+fn a_fetch_and_a_confirmed_ack_on_a_work_queue_take_one_sync() {
+    let (mut bench, disk) = with_queue();
+    (0..3).for_each(|_| _ = bench.request("q", "job"));
+    let work = |bench: &mut Bench| {
+        assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.Q.c", "", "1").len(), 1);
+        let mut replies = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+        let ack = replies.rfind(|to| to.starts_with("$JS.ACK.Q.")).expect("a delivery");
+        bench.publish_in("$G", &ack, "confirmed", "", "+ACK");
+    };
+    for round in 1..=2 {
+        assert_eq!(syncs_of(&mut bench, &disk, work), 1);
+        assert_eq!(bench.got("confirmed").len(), round);
+    }
+    let mut bench = after_power_loss(bench, &disk);
+    assert_eq!(bench.api("STREAM.INFO.Q", "")["state"]["messages"], 1);
+    assert_eq!(bench.api("CONSUMER.INFO.Q.c", "")["ack_floor"]["stream_seq"], 2);
+}
+
+fn journal_has(disk: &SimDisk, text: &str) -> bool {
+    let dir = settings().store_dir.join(JOURNAL_DIR);
+    let read = |name: &Path| disk.read(&dir.join(name)).expect("listed");
+    let segments = disk.list(&dir).expect("a journal");
+    segments
+        .iter()
+        .any(|it| memchr::memmem::find(&read(it.name.as_ref()), text.as_bytes()).is_some())
+}
+
+#[test]
+fn an_erased_message_is_not_left_in_the_journal() {
+    let (mut bench, disk) = with_queue();
+    bench.request("q", "a secret");
+    assert!(journal_has(&disk, "a secret"));
+    assert_eq!(bench.api("STREAM.MSG.DELETE.Q", r#"{"seq":1}"#)["success"], true);
+    disk.power_loss();
+    assert!(!journal_has(&disk, "a secret"));
+}
+
+#[test]
+fn the_journal_of_an_encrypted_store_is_encrypted() {
+    let (disk, mut settings) = (SimDisk::new(1), settings());
+    let cipher = crate::store::file::encryption::Cipher::ChaCha;
+    settings.keys = Some(Keys { current: "key".into(), previous: String::new(), cipher });
+    let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
+    let mut bench = Bench::with(journaled(&disk), settings, &accounts);
+    bench.create("S", r#","description":"a secret""#);
+    assert!(bench.request("S", "a secret").contains("\"seq\""));
+    assert!(journal_has(&disk, "S/msgs/1.blk") && !journal_has(&disk, "a secret"));
+}
