@@ -18,7 +18,6 @@
 use crate::egress::{Chunk, Egress, Framer, Staged, WriteResult, write_chunks};
 use mio::net::TcpStream;
 use smallvec::SmallVec;
-use std::fmt;
 use std::io;
 
 /// Plain bytes that are encoded together.
@@ -74,16 +73,9 @@ pub trait Layer: Send {
 }
 
 /// A layer rejected the peer's input.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(crate) struct LayerError(pub(crate) String);
-
-impl fmt::Display for LayerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for LayerError {}
 
 /// The result of a flush.
 #[derive(Debug)]

@@ -14,12 +14,12 @@ fuzz_target!(|data: &[u8]| {
         return;
     };
     let _ = headers::status(header);
-    let _ = headers::remove_status(header);
-    let _ = headers::append(header, key, value);
+    let _ = headers::without_status(header);
+    headers::append(&mut header.to_vec(), key, value);
     let _ = headers::set(header, key, value);
-    if let Some(left) = headers::remove_prefixed(header, key) {
-        assert!(left.len() <= header.len());
-    }
+    let mut left = header.to_vec();
+    headers::remove_prefixed(&mut left, key);
+    assert!(left.len() <= header.len());
     for (name, content) in headers::fields(header) {
         assert!(!name.is_empty() && !content.is_empty());
     }
@@ -34,8 +34,9 @@ fuzz_target!(|data: &[u8]| {
     if key.is_empty() || !key.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-') {
         return;
     }
-    let removed = headers::remove(header, key);
-    let gone = removed.as_deref().is_none_or(|left| headers::get(left, key).is_none());
+    let mut left = header.to_vec();
+    headers::remove(&mut left, key);
+    let gone = headers::get(&left, key).is_none();
     assert!(gone || !ends_its_lines(header), "removed");
     let replaced = headers::replace(header, key, value);
     assert!(replaced.ends_with(b"\r\n\r\n"));

@@ -450,13 +450,6 @@ pub struct StreamConfig {
     pub metadata: Metadata,
 }
 
-impl StreamConfig {
-    /// The longest a message may stay in nanoseconds, `None` when age does not matter.
-    pub fn max_age_nanos(&self) -> Option<i64> {
-        (self.max_age > 0).then_some(self.max_age)
-    }
-}
-
 /// The configuration of a consumer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

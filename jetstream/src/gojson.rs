@@ -1,40 +1,15 @@
-//! JSON as the reference writes it: compact, with `<`, `>`, `&` and the two Unicode line
-//! separators escaped, so that files and messages are the same byte for byte.
+//! JSON as the reference writes it, counted as work of the turn.
 
 use crate::util::work_counter;
+use parser::compat::json_write;
 use serde::Serialize;
-use serde_json::ser::{CompactFormatter, Formatter, Serializer};
-use std::io::{self, Write};
-
-struct HtmlSafe;
-
-impl Formatter for HtmlSafe {
-    fn write_string_fragment<W: ?Sized + Write>(
-        &mut self,
-        writer: &mut W,
-        fragment: &str,
-    ) -> io::Result<()> {
-        let mut rest = fragment;
-        while let Some(at) = rest.find(['<', '>', '&', '\u{2028}', '\u{2029}']) {
-            let (plain, tail) = rest.split_at(at);
-            CompactFormatter.write_string_fragment(writer, plain)?;
-            let mut chars = tail.chars();
-            if let Some(special) = chars.next() {
-                write!(writer, "\\u{:04x}", u32::from(special))?;
-            }
-            rest = chars.as_str();
-        }
-        CompactFormatter.write_string_fragment(writer, rest)
-    }
-}
 
 /// The JSON of a value.
 ///
 /// # Errors
 /// Only those of the value's own serializer.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
-    let mut out = Vec::new();
-    value.serialize(&mut Serializer::with_formatter(&mut out, HtmlSafe))?;
+    let out = json_write::to_vec(value)?;
     work_counter::count(out.len());
     Ok(out)
 }

@@ -1,11 +1,9 @@
-//! Reading and rewriting single fields of a NATS header block.
-//!
-//! A block is the line `NATS/1.0`, optionally with a status, then `Name: value` lines, each ended
-//! by CRLF, then an empty line. Names compare byte by byte. Fields are found without parsing the
-//! block, because stores look at two or three of them on every message.
+//! The header fields of JetStream, and [`parser::headers`] for their names, counted as work of the
+//! turn.
 
 use crate::util::work_counter;
-use memchr::memmem;
+use parser::headers as block;
+pub use parser::headers::without_status;
 
 /// The time to live of the message.
 pub const TTL: &str = "Nats-TTL";
@@ -90,30 +88,12 @@ pub const RESPONSE_TYPE: &str = "Nats-Response-Type";
 pub const RELAYED_TO_SYSTEM: [&str; 4] =
     [REQUIRED_API_LEVEL, STREAM_IDENTITY, RESPONSE_TYPE, "Accept-Encoding"];
 
-/// The first line of a header block.
-const STATUS_LINE: &[u8] = b"NATS/1.0\r\n";
-const CRLF: &[u8] = b"\r\n";
-/// A block of this length or less holds no field.
-const EMPTY_BLOCK_LEN: usize = STATUS_LINE.len() + CRLF.len();
-
-/// Where the first field called `name` starts.
-fn find(header: &[u8], name: &str) -> Option<usize> {
-    // Building a searcher for the name would take longer than reading a usual header.
-    memchr::memchr_iter(b'\n', header).map(|end| end + 1).find(|start| {
-        header.get(start + name.len()) == Some(&b':')
-            && header[*start..].starts_with(name.as_bytes())
-            && header[..*start].ends_with(CRLF)
-    })
-}
-
 /// The value of the first field called `name`, without leading spaces; `None` without the field.
 pub fn value<'a>(header: &'a [u8], name: &str) -> Option<&'a [u8]> {
     if header.is_empty() {
         return None;
     }
-    let value = header.get(find(header, name)? + name.len() + 1..)?;
-    let value = &value[value.iter().take_while(|byte| **byte == b' ').count()..];
-    Some(&value[..memmem::find(value, CRLF).unwrap_or(value.len())])
+    block::get(header, name.as_bytes())
 }
 
 /// Whether a field called `name` has a value that is not empty.
@@ -123,53 +103,19 @@ pub fn has_value(header: &[u8], name: &str) -> bool {
 
 /// Removes every field whose line starts with `prefix`. A block without fields becomes empty.
 pub fn remove_with_prefix(header: &mut Vec<u8>, prefix: &str) {
-    let finder = memmem::Finder::new(prefix);
-    // Compacts in one pass: bytes before `kept` are final, and bytes from `rest` on are not moved yet.
-    let (mut kept, mut rest, mut search) = (0, 0, 0);
-    while let Some(found) = header.get(search..).and_then(|text| finder.find(text)) {
-        let start = search + found;
-        search = start + prefix.len();
-        if start == 0 || header[start - 1] != b'\n' {
-            continue;
-        }
-        let Some(end) = memmem::find(&header[start..], CRLF) else { break };
-        header.copy_within(rest..start, kept);
-        work_counter::count(start - rest);
-        kept += start - rest;
-        rest = start + end + CRLF.len();
-        search = rest;
-    }
-    if rest > 0 {
-        header.drain(kept..rest);
-        if header.len() <= EMPTY_BLOCK_LEN {
-            header.clear();
-        }
-    }
+    work_counter::count(block::remove_prefixed(header, prefix.as_bytes()));
 }
 
 /// Removes every field called `name`. A block without fields becomes empty.
 pub fn remove(header: &mut Vec<u8>, name: &str) {
-    remove_with_prefix(header, &format!("{name}:"));
+    work_counter::count(block::remove(header, name.as_bytes()));
 }
 
 /// Adds a field at the end of the block, which is started if it is empty.
 ///
 /// Line breaks in `value` would end the field: they become spaces.
 pub fn append(header: &mut Vec<u8>, name: &str, value: &str) {
-    if header.len() > CRLF.len() {
-        header.truncate(header.len() - CRLF.len());
-    } else {
-        header.clear();
-        header.extend_from_slice(STATUS_LINE);
-    }
-    header.extend_from_slice(name.as_bytes());
-    header.extend_from_slice(b": ");
-    header.extend(value.trim_matches([' ', '\t', '\r', '\n']).bytes().map(|byte| match byte {
-        b'\r' | b'\n' => b' ',
-        other => other,
-    }));
-    header.extend_from_slice(CRLF);
-    header.extend_from_slice(CRLF);
+    block::append(header, name.as_bytes(), value.as_bytes());
 }
 
 /// Gives the first field called `name` this value, adding the field if there is none. A space
@@ -177,30 +123,14 @@ pub fn append(header: &mut Vec<u8>, name: &str, value: &str) {
 ///
 /// Line breaks in `value` would end the field: they become spaces.
 pub fn set(header: &mut Vec<u8>, name: &str, value: &str) {
-    let Some(start) = find(header, name) else { return append(header, name, value) };
+    let Some(start) = block::key_index(header, name.as_bytes()) else {
+        return append(header, name, value);
+    };
     let mut start = start + name.len() + 1;
     start += usize::from(header.get(start) == Some(&b' '));
     let rest = header.get(start..).unwrap_or_default();
     let end = start + memchr::memchr(b'\r', rest).unwrap_or(rest.len());
-    let value = value.bytes().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte });
-    header.splice(start..end, value);
-}
-
-/// A block without the status its first line may carry: the line becomes `NATS/1.0`. `None` when
-/// there is no status; empty when nothing but the status was there.
-pub fn without_status(header: &[u8]) -> Option<Vec<u8>> {
-    let version = &STATUS_LINE[..STATUS_LINE.len() - CRLF.len()];
-    let end = memchr::memchr(b'\r', header)?;
-    if !header.starts_with(version) || end <= version.len() {
-        return None;
-    }
-    let rest = &header[end..];
-    let mut out = Vec::with_capacity(version.len() + rest.len());
-    if version.len() + rest.len() > EMPTY_BLOCK_LEN {
-        out.extend_from_slice(version);
-        out.extend_from_slice(rest);
-    }
-    Some(out)
+    header.splice(start..end, block::on_one_line(value.as_bytes()));
 }
 
 #[cfg(test)]
@@ -264,7 +194,7 @@ mod tests {
     fn removing_many_fields_moves_the_rest_once() {
         let mut block = b"NATS/1.0\r\n".to_vec();
         (0..1000).for_each(|_| block.extend_from_slice(b"A: 1\r\nB: 2\r\n"));
-        block.extend_from_slice(CRLF);
+        block.extend_from_slice(b"\r\n");
         let (taken, ()) = work_counter::of(|| remove(&mut block, "A"));
         assert!(taken <= 14_000, "{taken}");
         assert_eq!(block.len(), 10 + 6_000 + 2);

@@ -1,6 +1,6 @@
 //! Storage and engines of JetStream, free of sockets and threads of their own.
 
-// Only `filestore::highway64` allows unsafe code, for checksums.
+// Only `store::file::highway64` allows unsafe code, for checksums.
 #![deny(unsafe_code)]
 
 pub mod api;
@@ -8,12 +8,10 @@ pub mod backup;
 pub mod config;
 pub mod consumer;
 pub mod disk;
-pub mod duration;
 pub mod gojson;
 pub mod headers;
 pub mod metadata;
 mod overlaps;
-pub mod quote;
 pub mod rate_limit;
 pub mod schedules;
 pub mod shard;
@@ -23,3 +21,5 @@ pub mod stream;
 pub mod text;
 pub mod types;
 pub mod util;
+
+use parser::compat::{duration, quote};

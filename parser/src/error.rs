@@ -3,7 +3,7 @@
 //! Every variant ends the connection. Some are answered with an `-ERR` line,
 //! the others close silently; all are logged. The texts are the protocol's.
 
-use crate::compat::quote::quote;
+use crate::compat::quote::quote_bytes;
 use crate::state::State;
 
 /// Bytes of input shown in the log line of a parse error.
@@ -84,20 +84,20 @@ impl ParseError {
                 format!("maximum payload exceeded: {size} vs {limit}")
             }
             Self::HeadersNotSupported { .. } => "message headers not supported".to_owned(),
-            Self::PubArgs(arg) => format!("processPub Parse Error: {}", quote(arg)),
-            Self::PubSize(arg) => format!("processPub Bad or Missing Size: {}", quote(arg)),
-            Self::HpubArgs(arg) => format!("processHeaderPub Parse Error: {}", quote(arg)),
+            Self::PubArgs(arg) => format!("processPub Parse Error: {}", quote_bytes(arg)),
+            Self::PubSize(arg) => format!("processPub Bad or Missing Size: {}", quote_bytes(arg)),
+            Self::HpubArgs(arg) => format!("processHeaderPub Parse Error: {}", quote_bytes(arg)),
             Self::HpubHeaderSize(arg) => {
-                format!("processHeaderPub Bad or Missing Header Size: {}", quote(arg))
+                format!("processHeaderPub Bad or Missing Header Size: {}", quote_bytes(arg))
             }
             Self::HpubTotalSize(arg) => {
-                format!("processHeaderPub Bad or Missing Total Size: {}", quote(arg))
+                format!("processHeaderPub Bad or Missing Total Size: {}", quote_bytes(arg))
             }
             Self::HpubHeaderOverTotal(arg) => {
-                format!("processHeaderPub Header Size larger then TotalSize: {}", quote(arg))
+                format!("processHeaderPub Header Size larger then TotalSize: {}", quote_bytes(arg))
             }
-            Self::SubArgs(arg) => format!("processSub Parse Error: {}", quote(arg)),
-            Self::UnsubArgs(arg) => format!("processUnsub Parse Error: {}", quote(arg)),
+            Self::SubArgs(arg) => format!("processSub Parse Error: {}", quote_bytes(arg)),
+            Self::UnsubArgs(arg) => format!("processUnsub Parse Error: {}", quote_bytes(arg)),
         }
     }
 
@@ -158,5 +158,5 @@ impl std::error::Error for ParseError {}
 pub fn snippet(buf: &[u8], start: usize) -> String {
     let rest = buf.get(start..).unwrap_or_default();
     let shown = rest.get(..SNIPPET_BYTES).or_else(|| rest.split_last().map(|(_, shown)| shown));
-    quote(shown.unwrap_or_default())
+    quote_bytes(shown.unwrap_or_default())
 }

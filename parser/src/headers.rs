@@ -11,7 +11,7 @@
 //! what it can and leaves the rest alone. Keys are compared with their case
 //! unless a function says otherwise.
 //!
-//! Edits return a new block, or `None` if the rules leave nothing worth sending; the message then has no headers.
+//! An edit that leaves no field leaves an empty block; the message then has no headers.
 
 /// The version line that begins a header block.
 pub const VERSION_LINE: &[u8] = b"NATS/1.0\r\n";
@@ -26,7 +26,7 @@ const CR_LF: &[u8] = b"\r\n";
 /// The line must be preceded by `CR LF`, so the version line is no candidate.
 #[must_use]
 pub fn key_index(header: &[u8], key: &[u8]) -> Option<usize> {
-    find_key(header, |line| line.strip_prefix(key), key)
+    find_key(header, key, <[u8]>::eq)
 }
 
 /// The value of the first field with this key: what follows the colon, without
@@ -39,36 +39,20 @@ pub fn get<'a>(header: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
 /// Like [`get`], ignoring the case of ASCII letters in the key.
 #[must_use]
 pub fn get_ignore_case<'a>(header: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
-    let index = find_key(
-        header,
-        |line| {
-            let (head, tail) = line.split_at_checked(key.len())?;
-            head.eq_ignore_ascii_case(key).then_some(tail)
-        },
-        key,
-    )?;
-    value_at(header, index, key)
+    value_at(header, find_key(header, key, <[u8]>::eq_ignore_ascii_case)?, key)
 }
 
-fn find_key(
-    header: &[u8],
-    strip_key: impl Fn(&[u8]) -> Option<&[u8]>,
-    key: &[u8],
-) -> Option<usize> {
+fn find_key(header: &[u8], key: &[u8], same: impl Fn(&[u8], &[u8]) -> bool) -> Option<usize> {
     if key.is_empty() {
         return None;
     }
-    line_ends(header).find(|start| {
-        let line = header.get(*start..).unwrap_or_default();
-        strip_key(line).is_some_and(|tail| tail.first() == Some(&b':'))
+    // Building a searcher for the key would take longer than reading a usual header.
+    memchr::memchr_iter(b'\n', header).map(|end| end + 1).find(|&start| {
+        let colon = start + key.len();
+        header.get(colon) == Some(&b':')
+            && header.get(start..colon).is_some_and(|name| same(name, key))
+            && header.get(..start).is_some_and(|before| before.ends_with(CR_LF))
     })
-}
-
-/// The offset after every `CR LF`.
-fn line_ends(header: &[u8]) -> impl Iterator<Item = usize> {
-    memchr::memchr_iter(b'\n', header)
-        .filter(|at| at.checked_sub(1).and_then(|before| header.get(before)) == Some(&b'\r'))
-        .map(|at| at + 1)
 }
 
 fn value_at<'a>(header: &'a [u8], key_at: usize, key: &[u8]) -> Option<&'a [u8]> {
@@ -175,7 +159,7 @@ pub fn set_unique(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
 /// last one are dropped.
 #[must_use]
 pub fn replace(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
-    let mut open = Vec::with_capacity(header.len());
+    let mut open = Vec::with_capacity(header.len() + EMPTY.len() + key.len() + value.len() + 4);
     for line in header.split_inclusive(|byte| *byte == b'\n') {
         let Some(line) = line.strip_suffix(b"\n") else { break };
         let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -185,94 +169,89 @@ pub fn replace(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
             open.extend_from_slice(CR_LF);
         }
     }
-    close_with(if open.is_empty() { VERSION_LINE } else { &open }, key, value)
+    open.extend_from_slice(CR_LF);
+    append(&mut open, key, value);
+    open
 }
 
 /// A well-formed block with only the first field of each of these keys; empty if there is none.
 #[must_use]
 pub fn select(header: &[u8], keys: &[&str]) -> Vec<u8> {
-    keys.iter().map(|key| key.as_bytes()).fold(Vec::new(), |block, key| match get(header, key) {
-        Some(value) => append(&block, key, value),
-        None => block,
-    })
-}
-
-/// Appends a field, whether or not the key is there already.
-#[must_use]
-pub fn append(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
-    close_with(open_block(header).unwrap_or(VERSION_LINE), key, value)
-}
-
-/// The block without its last two bytes, which should be the empty line.
-fn open_block(header: &[u8]) -> Option<&[u8]> {
-    header.len().checked_sub(CR_LF.len()).filter(|len| *len > 0).and_then(|len| header.get(..len))
-}
-
-/// `open` with one more field and the empty line. The value cannot break out of
-/// its line: line ends in it become spaces, and it is trimmed.
-fn close_with(open: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
-    let mut block = Vec::with_capacity(open.len() + key.len() + value.len() + 6);
-    block.extend_from_slice(open);
-    block.extend_from_slice(key);
-    block.extend_from_slice(b": ");
-    let on_one_line =
-        value.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte });
-    let value: Vec<u8> = on_one_line.collect();
-    block.extend_from_slice(trim_end_blanks(trim_start_blanks(&value)));
-    block.extend_from_slice(b"\r\n\r\n");
+    let mut block = Vec::new();
+    for key in keys.iter().map(|key| key.as_bytes()) {
+        if let Some(value) = get(header, key) {
+            append(&mut block, key, value);
+        }
+    }
     block
 }
 
-/// Removes every field with this key. `None` when no field is left.
-#[must_use]
-pub fn remove(header: &[u8], key: &[u8]) -> Option<Vec<u8>> {
-    let mut block = header.to_vec();
-    while let Some(start) = key_index(&block, key) {
-        let Some(len) = find(block.get(start..).unwrap_or_default(), CR_LF) else { break };
-        block.drain(start..start + len + CR_LF.len());
-        if block.len() <= EMPTY.len() {
-            return None;
-        }
+/// Adds a field at the end, whether or not the key is there already. An empty block is started.
+///
+/// The value cannot break out of its line: it is trimmed, and line ends in it become spaces.
+pub fn append(header: &mut Vec<u8>, key: &[u8], mut value: &[u8]) {
+    if header.len() > CR_LF.len() {
+        header.truncate(header.len() - CR_LF.len());
+    } else {
+        header.clear();
+        header.extend_from_slice(VERSION_LINE);
     }
-    Some(block)
+    while let [b' ' | b'\t' | b'\r' | b'\n', rest @ ..]
+    | [rest @ .., b' ' | b'\t' | b'\r' | b'\n'] = value
+    {
+        value = rest;
+    }
+    header.extend_from_slice(key);
+    header.extend_from_slice(b": ");
+    header.extend(on_one_line(value));
+    header.extend_from_slice(b"\r\n\r\n");
 }
 
-/// Removes every line that begins with this prefix. `None` when no field is
-/// left.
-#[must_use]
-pub fn remove_prefixed(header: &[u8], prefix: &[u8]) -> Option<Vec<u8>> {
-    let mut block = header.to_vec();
-    let mut from = 0;
+/// The bytes of a value, with spaces for the line ends that would end its field.
+pub fn on_one_line(value: &[u8]) -> impl Iterator<Item = u8> {
+    value.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte })
+}
+
+/// Removes every field with this key; see [`remove_prefixed`].
+pub fn remove(header: &mut Vec<u8>, key: &[u8]) -> usize {
+    remove_prefixed(header, &[key, b":"].concat())
+}
+
+/// Removes every line that begins with this prefix, in one pass. Returns how many bytes it moved
+/// between those lines.
+pub fn remove_prefixed(header: &mut Vec<u8>, prefix: &[u8]) -> usize {
+    let finder = memchr::memmem::Finder::new(prefix);
+    // Bytes before `kept` are final, and bytes from `rest` on are not moved yet.
+    let (mut kept, mut rest, mut search) = (0, 0, 0);
     // An empty prefix would be found at the same place for ever.
     while !prefix.is_empty()
-        && let Some(offset) = find(block.get(from..).unwrap_or_default(), prefix)
+        && let Some(found) = header.get(search..).and_then(|text| finder.find(text))
     {
-        let start = from + offset;
-        let past = start + prefix.len();
-        if start.checked_sub(1).and_then(|at| block.get(at)) != Some(&b'\n') {
-            from = past;
-            continue;
-        }
-        let Some(len) = find(block.get(past..).unwrap_or_default(), CR_LF) else { break };
-        block.drain(start..past + len + CR_LF.len());
-        if block.len() <= EMPTY.len() {
-            return None;
-        }
-        from = start;
+        let start = search + found;
+        search = start + prefix.len();
+        let Some(([.., b'\n'], line)) = header.split_at_checked(start) else { continue };
+        let Some(end) = find(line, CR_LF) else { break };
+        header.copy_within(rest..start, kept);
+        kept += start - rest;
+        rest = start + end + CR_LF.len();
+        search = rest;
     }
-    Some(block)
+    if rest > 0 {
+        header.drain(kept..rest);
+        if header.len() <= EMPTY.len() {
+            header.clear();
+        }
+    }
+    kept
 }
 
-/// Removes status and description from the version line. `None` when the block
-/// has nothing else.
+/// The block without status and description in its version line. `None` when there is no status.
 #[must_use]
-pub fn remove_status(header: &[u8]) -> Option<Vec<u8>> {
-    let line_end = memchr::memchr(b'\r', header).unwrap_or(0);
-    if !header.starts_with(VERSION) || line_end <= VERSION.len() {
-        return Some(header.to_vec());
-    }
-    let block = [VERSION, header.get(line_end..).unwrap_or_default()].concat();
-    (block.len() != EMPTY.len()).then_some(block)
+pub fn without_status(header: &[u8]) -> Option<Vec<u8>> {
+    let status = header.strip_prefix(VERSION)?;
+    let rest = status.get(memchr::memchr(b'\r', status).filter(|len| *len > 0)?..)?;
+    let has_fields = VERSION.len() + rest.len() > EMPTY.len();
+    Some(if has_fields { [VERSION, rest].concat() } else { Vec::new() })
 }
 
 fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
@@ -299,6 +278,13 @@ mod tests {
 
     fn text(bytes: impl AsRef<[u8]>) -> String {
         String::from_utf8_lossy(bytes.as_ref()).into_owned()
+    }
+
+    /// What an edit leaves, if anything.
+    fn edited<T>(header: &str, edit: impl FnOnce(&mut Vec<u8>) -> T) -> Option<String> {
+        let mut block = header.as_bytes().to_vec();
+        edit(&mut block);
+        (!block.is_empty()).then(|| text(block))
     }
 
     #[test]
@@ -419,13 +405,16 @@ mod tests {
 
     #[test]
     fn append_keeps_what_is_there() {
-        let twice = append(&append(b"", b"k", b"1"), b"k", b"2");
+        let mut twice = Vec::new();
+        append(&mut twice, b"k", b"1");
+        append(&mut twice, b"k", b"2");
         assert_eq!(text(twice), "NATS/1.0\r\nk: 1\r\nk: 2\r\n\r\n");
     }
 
     #[test]
     fn an_appended_value_stays_on_its_line() {
-        let block = append(b"", b"k", b" a\r\nb: c\t");
+        let mut block = Vec::new();
+        append(&mut block, b"k", b" a\r\nb: c\t");
         assert_eq!(text(block), "NATS/1.0\r\nk: a  b: c\r\n\r\n");
     }
 
@@ -439,11 +428,8 @@ mod tests {
             ("NATS/1.0\r\nb: 2\r\na: no end", Some("NATS/1.0\r\nb: 2\r\na: no end")),
             ("NATS/1.0\r\n\r\n", Some("NATS/1.0\r\n\r\n")),
         ] {
-            assert_eq!(
-                remove(header.as_bytes(), b"a").map(text).as_deref(),
-                expected,
-                "{header:?}"
-            );
+            let left = edited(header, |block| remove(block, b"a"));
+            assert_eq!(left.as_deref(), expected, "{header:?}");
         }
     }
 
@@ -455,10 +441,10 @@ mod tests {
             ("NATS/1.0\r\nY: X-\r\nZX-: 1\r\n\r\n", Some("NATS/1.0\r\nY: X-\r\nZX-: 1\r\n\r\n")),
             ("NATS/1.0\r\nY: 1\r\nX-no end", Some("NATS/1.0\r\nY: 1\r\nX-no end")),
         ] {
-            let left = remove_prefixed(header.as_bytes(), b"X-");
-            assert_eq!(left.map(text).as_deref(), expected, "{header:?}");
+            let left = edited(header, |block| remove_prefixed(block, b"X-"));
+            assert_eq!(left.as_deref(), expected, "{header:?}");
         }
-        assert_eq!(remove_prefixed(b"A\nB", b"").as_deref(), Some(&b"A\nB"[..]));
+        assert_eq!(edited("A\nB", |block| remove_prefixed(block, b"")).as_deref(), Some("A\nB"));
     }
 
     #[test]
@@ -471,8 +457,8 @@ mod tests {
             ("whatever\r\n", Some("whatever\r\n")),
             ("NATS/1.0 503", Some("NATS/1.0 503")),
         ] {
-            let left = remove_status(header.as_bytes());
-            assert_eq!(left.map(text).as_deref(), expected, "{header:?}");
+            let left = edited(header, |block| without_status(block).map(|rest| *block = rest));
+            assert_eq!(left.as_deref(), expected, "{header:?}");
         }
     }
 }

@@ -12,8 +12,7 @@
 //! - [`mqtt`]: packets of MQTT 3.1.1 and 5.
 //! - [`proxy`]: the PROXY protocol header before a client's bytes.
 //! - [`redact`]: removing secrets from a CONNECT for protocol traces.
-//! - [`compat::json_read`]: JSON from peers, validated as the reference does.
-//! - [`compat::quote`]: quoting of bytes for logs and error texts.
+//! - [`compat`]: JSON, durations and quoting as the reference reads and writes them.
 //! - [`websocket`]: the frames of connections over WebSocket.
 
 #![forbid(unsafe_code)]

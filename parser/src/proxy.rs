@@ -18,7 +18,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::compat::quote::quote;
+use crate::compat::quote::quote_bytes;
 
 const V1_PREFIX: &[u8] = b"PROXY ";
 const V1_MAX_LINE: usize = 107;
@@ -51,69 +51,54 @@ pub enum Outcome {
 }
 
 /// Why a PROXY header is not accepted.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyError {
     /// Version 2 signature wrong after its first six bytes.
+    #[error("invalid PROXY protocol header: invalid signature")]
     Signature,
     /// Version 2 header of another version; the version bits.
+    #[error("invalid PROXY protocol header: invalid version 0x{0:02x}")]
     Version(u8),
     /// Version 2 command unknown.
+    #[error("unknown PROXY protocol command: 0x{0:02x}")]
     Command(u8),
     /// Version 2 transport that is not a stream.
+    #[error("unsupported PROXY protocol feature: only STREAM protocol supported")]
     Transport,
     /// Version 2 address family unsupported; the family bits.
+    #[error("unsupported PROXY protocol feature: unsupported address family 0x{0:02x}")]
     Family(u8),
     /// Version 2 IPv4 addresses do not fit the announced length.
+    #[error("IPv4 address data too short: {0} bytes")]
     ShortIpv4(u16),
     /// Version 2 IPv6 addresses do not fit the announced length.
+    #[error("IPv6 address data too short: {0} bytes")]
     ShortIpv6(u16),
     /// Version 1 line without its end within 107 bytes.
+    #[error("invalid PROXY protocol header: v1 line too long")]
     LineTooLong,
     /// Version 1 line with a wrong number of fields.
+    #[error("invalid PROXY protocol header: invalid v1 format")]
     Format,
     /// Version 1 address invalid.
+    #[error("invalid PROXY protocol header: invalid address")]
     Address,
     /// Version 1 source port; the reason.
+    #[error("invalid source port: {0}")]
     SourcePort(String),
     /// Version 1 destination port; the reason.
+    #[error("invalid dest port: {0}")]
     DestinationPort(String),
     /// Version 1 TCP4 with an IPv6 address.
+    #[error("invalid PROXY protocol header: TCP4 with IPv6 address")]
     Tcp4WithIpv6,
     /// Version 1 TCP6 with an IPv4 address.
+    #[error("invalid PROXY protocol header: TCP6 with IPv4 address")]
     Tcp6WithIpv4,
     /// Version 1 with another protocol; its name.
+    #[error("invalid PROXY protocol header: invalid protocol {0}")]
     Protocol(String),
 }
-
-impl std::fmt::Display for ProxyError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        const INVALID: &str = "invalid PROXY protocol header";
-        const UNSUPPORTED: &str = "unsupported PROXY protocol feature";
-        match self {
-            Self::Signature => write!(f, "{INVALID}: invalid signature"),
-            Self::Version(bits) => write!(f, "{INVALID}: invalid version 0x{bits:02x}"),
-            Self::Command(command) => {
-                write!(f, "unknown PROXY protocol command: 0x{command:02x}")
-            }
-            Self::Transport => write!(f, "{UNSUPPORTED}: only STREAM protocol supported"),
-            Self::Family(bits) => {
-                write!(f, "{UNSUPPORTED}: unsupported address family 0x{bits:02x}")
-            }
-            Self::ShortIpv4(len) => write!(f, "IPv4 address data too short: {len} bytes"),
-            Self::ShortIpv6(len) => write!(f, "IPv6 address data too short: {len} bytes"),
-            Self::LineTooLong => write!(f, "{INVALID}: v1 line too long"),
-            Self::Format => write!(f, "{INVALID}: invalid v1 format"),
-            Self::Address => write!(f, "{INVALID}: invalid address"),
-            Self::SourcePort(reason) => write!(f, "invalid source port: {reason}"),
-            Self::DestinationPort(reason) => write!(f, "invalid dest port: {reason}"),
-            Self::Tcp4WithIpv6 => write!(f, "{INVALID}: TCP4 with IPv6 address"),
-            Self::Tcp6WithIpv4 => write!(f, "{INVALID}: TCP6 with IPv4 address"),
-            Self::Protocol(name) => write!(f, "{INVALID}: invalid protocol {name}"),
-        }
-    }
-}
-
-impl std::error::Error for ProxyError {}
 
 /// A resumable decoder for one connection's PROXY header.
 #[derive(Debug, Clone, Default)]
@@ -331,7 +316,7 @@ fn ip(text: &[u8]) -> Result<IpAddr, ProxyError> {
 /// A port, or why it is invalid.
 fn port(text: &[u8]) -> Result<u16, String> {
     let refuse =
-        |reason: &str| Err(format!("strconv.ParseUint: parsing {}: {reason}", quote(text)));
+        |reason: &str| Err(format!("strconv.ParseUint: parsing {}: {reason}", quote_bytes(text)));
     let mut port = 0u16;
     for digit in text {
         if !digit.is_ascii_digit() {

@@ -14,8 +14,6 @@ mod mask;
 
 pub use mask::{mask, mask_into};
 
-use std::fmt;
-
 /// Opcode of a frame that continues a message.
 pub const CONTINUATION: u8 = 0;
 /// Opcode of a text message.
@@ -63,60 +61,45 @@ pub mod close_code {
 }
 
 /// How the peer broke the protocol. The texts go to the log and into the close frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// A bit that no extension uses.
+    #[error("RSV2 and RSV3 must be clear")]
     ReservedBits,
     /// A compressed message although compression was not agreed on.
+    #[error("compressed frame received without negotiated permessage-deflate")]
     NotNegotiated,
     /// A client that does not mask.
+    #[error("mask bit missing")]
     NotMasked,
     /// A control frame with a payload that is too long.
+    #[error("control frame length bigger than maximum allowed of 125 bytes")]
     ControlTooLong,
     /// A fragmented control frame.
+    #[error("control frame does not have final bit set")]
     ControlFragmented,
     /// A compressed control frame.
+    #[error("control frame must not be compressed")]
     ControlCompressed,
     /// A new message before the previous one has ended.
+    #[error("new message started before final frame for previous message was received")]
     MessageNotFinished,
     /// A continuation without a message, or with the compression bit set.
+    #[error("invalid continuation frame")]
     Continuation,
     /// An unknown opcode.
+    #[error("unknown opcode {0}")]
     Opcode(u8),
     /// A length with the highest bit set.
+    #[error("invalid 64-bit payload length")]
     Length,
     /// A close frame with half a code.
+    #[error("close frame payload cannot be 1 byte")]
     CloseTooShort,
     /// A close code that must not be sent.
+    #[error("invalid close status code {0}")]
     CloseCode(u16),
 }
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Violation::ReservedBits => "RSV2 and RSV3 must be clear",
-            Violation::NotNegotiated => {
-                "compressed frame received without negotiated permessage-deflate"
-            }
-            Violation::NotMasked => "mask bit missing",
-            Violation::ControlTooLong => {
-                "control frame length bigger than maximum allowed of 125 bytes"
-            }
-            Violation::ControlFragmented => "control frame does not have final bit set",
-            Violation::ControlCompressed => "control frame must not be compressed",
-            Violation::MessageNotFinished => {
-                "new message started before final frame for previous message was received"
-            }
-            Violation::Continuation => "invalid continuation frame",
-            Violation::Opcode(opcode) => return write!(f, "unknown opcode {opcode}"),
-            Violation::Length => "invalid 64-bit payload length",
-            Violation::CloseTooShort => "close frame payload cannot be 1 byte",
-            Violation::CloseCode(code) => return write!(f, "invalid close status code {code}"),
-        })
-    }
-}
-
-impl std::error::Error for Violation {}
 
 /// What the decoder has found.
 #[derive(Clone, Debug, PartialEq, Eq)]

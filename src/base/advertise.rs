@@ -14,29 +14,18 @@ pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {
 }
 
 /// Why a `host:port` text is not one; shows the reference's wording.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HostPortError {
     /// Nothing was given.
+    #[error("no hostport specified")]
     Empty,
     /// The text does not split; holds the text and the reason.
+    #[error("address {0}: {1}")]
     Address(String, &'static str),
     /// The port is not a number, or too large a one.
+    #[error("strconv.Atoi: parsing {}: {}", quoted(.0), .1)]
     Port(String, &'static str),
 }
-
-impl fmt::Display for HostPortError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            HostPortError::Empty => f.write_str("no hostport specified"),
-            HostPortError::Address(text, reason) => write!(f, "address {text}: {reason}"),
-            HostPortError::Port(text, reason) => {
-                write!(f, "strconv.Atoi: parsing {}: {reason}", quoted(text))
-            }
-        }
-    }
-}
-
-impl std::error::Error for HostPortError {}
 
 /// Parses `host[:port]`. A port that is missing, 0 or -1 becomes the default; blanks around
 /// either part are dropped. Others may make something of a port that the network cannot express, so it is

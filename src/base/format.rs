@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Serialize, Serializer};
-use std::fmt::{self, Write};
+use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
 /// A point in time with up to nine digits of a second, in UTC or in the machine's zone.
@@ -87,37 +87,6 @@ pub fn nanos(duration: Duration) -> i64 {
 /// For fields that are left out when they say nothing.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-/// A duration as the reference prints it.
-pub struct GoDuration(pub Duration);
-
-impl fmt::Display for GoDuration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nanos = self.0.as_nanos();
-        if nanos == 0 {
-            return f.write_str("0s");
-        }
-        if nanos < 1_000 {
-            return write!(f, "{nanos}ns");
-        }
-        if nanos < 1_000_000 {
-            return write!(f, "{}µs", nanos as f64 / 1e3);
-        }
-        if nanos < 1_000_000_000 {
-            return write!(f, "{}ms", nanos as f64 / 1e6);
-        }
-        let seconds = self.0.as_secs();
-        let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-        if hours > 0 {
-            write!(f, "{hours}h")?;
-        }
-        if hours > 0 || minutes > 0 {
-            write!(f, "{minutes}m")?;
-        }
-        let rest = (nanos % 60_000_000_000) as f64 / 1e9;
-        write!(f, "{rest}s")
-    }
 }
 
 #[cfg(test)]

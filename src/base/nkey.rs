@@ -5,7 +5,6 @@
 //! bytes. Making keys, signing and sealing live elsewhere.
 
 use data_encoding::BASE32_NOPAD;
-use std::fmt;
 
 /// The type of entity a key stands for, which is also the first letter of its text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -56,30 +55,21 @@ impl KeyType {
 const SEED_PREFIX: u8 = 18 << 3;
 
 /// Why a key's text was refused. The texts are the ones operators know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// Not base32, or too short to hold a prefix and a checksum.
+    #[error("nkeys: invalid encoded key")]
     Encoding,
     /// The checksum does not match the content.
+    #[error("nkeys: invalid checksum")]
     Checksum,
     /// A well-formed key, but of another type than asked for.
+    #[error("nkeys: invalid prefix byte")]
     Prefix,
     /// A well-formed key, but not a seed.
+    #[error("nkeys: invalid seed")]
     Seed,
 }
-
-impl fmt::Display for KeyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            KeyError::Encoding => "nkeys: invalid encoded key",
-            KeyError::Checksum => "nkeys: invalid checksum",
-            KeyError::Prefix => "nkeys: invalid prefix byte",
-            KeyError::Seed => "nkeys: invalid seed",
-        })
-    }
-}
-
-impl std::error::Error for KeyError {}
 
 /// CRC-16/XMODEM: polynomial 0x1021, start 0, nothing reflected.
 fn crc16(data: &[u8]) -> u16 {

@@ -13,6 +13,7 @@ use crate::core::peers::{ClientShared, Link};
 use crate::core::server::ServerCore;
 use eventloop::ListenerId;
 use parking_lot::RwLock;
+use parser::compat::json_write;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -297,7 +298,7 @@ impl ServerConnections {
         }
         edit(&mut info);
         // Serialising a plain structure into memory cannot fail.
-        let json = crate::base::json::to_vec(&info).unwrap_or_default();
+        let json = json_write::to_vec(&info).unwrap_or_default();
         parser::encode::info_line(out, &json);
     }
 

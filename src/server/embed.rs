@@ -32,7 +32,8 @@ use std::{fmt, io};
 const READY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a configuration, a start or a reload failed, in the words of the command.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct Error(String);
 
 impl Error {
@@ -40,14 +41,6 @@ impl Error {
         Error(cause.to_string())
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// A configuration. Defaults are applied, and the whole is validated, by a start or a reload.
 #[derive(Default)]

@@ -3,62 +3,48 @@
 use crate::base::advertise::HostPortError;
 use crate::base::listen::ListenError;
 use crate::services::monitor::service::MonitorError;
+use parser::compat::quote::quote;
 use std::io;
 
 /// What went wrong at start.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A listener could not be opened; the text is what the reference prints.
+    #[error("Error listening on port: {}, {}", .0.address(), quote(&.0.to_string()))]
     Listen(ListenError),
     /// The accounts are inconsistent; the text is what the reference prints.
+    #[error("{0}")]
     Accounts(String),
     /// The monitoring port cannot be served.
+    #[error("{0}")]
     Monitor(MonitorError),
     /// `client_advertise` is not a valid address.
+    #[error("Error setting server INFO with ClientAdvertise value of {0}, err={1}")]
     Advertise(String, HostPortError),
     /// TLS is configured in a way that cannot work.
+    #[error("{0}")]
     Tls(String),
     /// The WebSocket port cannot be served; the text is what the reference prints.
+    #[error("{0}")]
     WebSocket(String),
     /// The port for routes cannot be opened; the text is what the reference prints.
+    #[error("{0}")]
     Routes(String),
     /// The MQTT port cannot be served; the text is what the reference prints.
+    #[error("{0}")]
     Mqtt(String),
     /// The port of the HTTP gateway could not be opened.
+    #[error("{0}")]
     HttpGateway(String),
     /// The Unix socket at that path could not be opened.
+    #[error("Unable to listen on Unix socket {0}: {1}")]
     UnixSocket(String, io::Error),
     /// JetStream cannot run; the text is what the reference prints.
+    #[error("Can't start JetStream: {0}")]
     JetStream(String),
     /// The system refused a thread, a poll or randomness.
-    System(io::Error),
-}
-
-impl std::fmt::Display for StartError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            StartError::Listen(e) => {
-                let quoted = parser::compat::quote::quote(e.to_string().as_bytes());
-                write!(f, "Error listening on port: {}, {quoted}", e.address())
-            }
-            StartError::Accounts(text) => f.write_str(text),
-            StartError::JetStream(text) => write!(f, "Can't start JetStream: {text}"),
-            StartError::UnixSocket(path, e) => {
-                write!(f, "Unable to listen on Unix socket {path}: {e}")
-            }
-            StartError::Monitor(e) => e.fmt(f),
-            StartError::Advertise(text, e) => {
-                let what = "Error setting server INFO with ClientAdvertise value of";
-                write!(f, "{what} {text}, err={e}")
-            }
-            StartError::Tls(text)
-            | StartError::WebSocket(text)
-            | StartError::Routes(text)
-            | StartError::HttpGateway(text)
-            | StartError::Mqtt(text) => f.write_str(text),
-            StartError::System(e) => e.fmt(f),
-        }
-    }
+    #[error("{0}")]
+    System(#[from] io::Error),
 }
 
 impl StartError {
@@ -71,13 +57,5 @@ impl StartError {
             }
             _ => None,
         }
-    }
-}
-
-impl std::error::Error for StartError {}
-
-impl From<io::Error> for StartError {
-    fn from(e: io::Error) -> StartError {
-        StartError::System(e)
     }
 }

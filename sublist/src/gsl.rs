@@ -13,7 +13,6 @@
 
 mod small_map;
 
-use std::fmt;
 use std::num::NonZeroUsize;
 
 use slab::Slab;
@@ -26,24 +25,15 @@ const FULL: &[u8] = &[FULL_WILDCARD];
 const PARTIAL: &[u8] = &[PARTIAL_WILDCARD];
 
 /// Why a subject list rejected a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GenericSublistError {
     /// The subject has an empty token, or one after `>`.
+    #[error("gsl: invalid subject")]
     InvalidSubject,
     /// The value is not there under that subject.
+    #[error("gsl: no matches found")]
     NotFound,
 }
-
-impl fmt::Display for GenericSublistError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::InvalidSubject => "gsl: invalid subject",
-            Self::NotFound => "gsl: no matches found",
-        })
-    }
-}
-
-impl std::error::Error for GenericSublistError {}
 
 /// A subject list that only knows whether there is interest.
 pub type SimpleSublist = GenericSublist<()>;

@@ -171,7 +171,7 @@ impl Walk {
             }
             let Some((name, shape, within)) = find(object, key) else {
                 if self.strict {
-                    self.record(format!("json: unknown field {}", quote(key.as_bytes())));
+                    self.record(format!("json: unknown field {}", quote(key)));
                 }
                 return reader.skip();
             };
@@ -287,7 +287,7 @@ impl Walk {
         }
         self.refused = Some(match unknown {
             Unknown::CanNotUnmarshal | Unknown::AnyCase => {
-                format!("can not unmarshal {}", quote(text.as_bytes()))
+                format!("can not unmarshal {}", quote(&text))
             }
             Unknown::Says(what) => what.to_owned(),
             Unknown::SaysWhat(what) => format!("{what}: {text}"),
@@ -305,7 +305,7 @@ impl Walk {
         if crate::util::time::DateTime::parse(&text).is_ok() {
             return Some(Value::String(text));
         }
-        let quoted = quote(text.as_bytes());
+        let quoted = quote(&text);
         self.refused = Some(format!(
             "parsing time {quoted} as \"2006-01-02T15:04:05Z07:00\": cannot parse {quoted} as \
              \"2006\""

@@ -8,8 +8,9 @@ use std::borrow::Cow;
 use std::fmt;
 
 /// An error as the API reports it: `{"code":400,"err_code":10003,"description":"bad request"}`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, thiserror::Error)]
 #[serde(default)]
+#[error("{description} ({err_code})")]
 pub struct ApiError {
     /// The HTTP-style status code.
     pub code: u16,
@@ -37,15 +38,6 @@ impl ApiError {
         ErrorKind::ALL.iter().copied().find(|kind| self.is(*kind))
     }
 }
-
-/// The text used outside of JSON: the description and the number.
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.description, self.err_code)
-    }
-}
-
-impl std::error::Error for ApiError {}
 
 impl From<ErrorKind> for ApiError {
     /// The error with its description as the table has it: for kinds without placeholders.

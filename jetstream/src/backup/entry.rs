@@ -14,7 +14,8 @@ pub const MAGIC: &[u8; 8] = b"NATSARC1";
 const MAX_NAME_LEN: u64 = 1 << 20;
 
 /// Why a backup cannot be read, as a text for the client.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct BackupError(pub String);
 
 impl BackupError {
@@ -28,14 +29,6 @@ impl BackupError {
         BackupError::new("archive: invalid archive stream")
     }
 }
-
-impl fmt::Display for BackupError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for BackupError {}
 
 /// What an entry says of its content.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -200,7 +200,7 @@ impl Consumer {
                 self.delay_redelivery(stream, delay, now);
                 return;
             }
-            let shown = parser::compat::quote::quote(argument);
+            let shown = parser::compat::quote::quote_bytes(argument);
             self.warn(format!(
                 "JetStream consumer '{} > {} > {}' bad NAK delay value: {shown}",
                 self.context.account,
@@ -285,7 +285,7 @@ impl Consumer {
 /// The delay a NAK asks for in nanoseconds: an object with `delay`, or a duration.
 fn nak_delay(argument: &[u8]) -> Option<i64> {
     if argument.first() != Some(&b'{') {
-        return duration::parse(argument);
+        return duration::parse(argument).ok();
     }
     let mut delay = 0;
     json_read::decode(argument, "ConsumerNakOptions", &NAK_OPTIONS, &mut |_, value| {

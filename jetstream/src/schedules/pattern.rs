@@ -5,7 +5,6 @@ use crate::duration;
 use crate::headers;
 use crate::util::time::{DateTime, Timestamp};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
-use std::fmt;
 use std::time::Duration;
 
 const SECOND: i64 = 1_000_000_000;
@@ -29,24 +28,15 @@ impl Firing {
 }
 
 /// Why a message is no schedule.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidSchedule {
     /// The pattern cannot be read or never matches.
+    #[error("message schedules pattern is invalid")]
     Pattern,
     /// The time zone is empty or unknown.
+    #[error("message schedules time zone is invalid")]
     TimeZone,
 }
-
-impl fmt::Display for InvalidSchedule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            InvalidSchedule::Pattern => "message schedules pattern is invalid",
-            InvalidSchedule::TimeZone => "message schedules time zone is invalid",
-        })
-    }
-}
-
-impl std::error::Error for InvalidSchedule {}
 
 /// The zone a header block names; `None` without the field.
 fn zone_of(header: &[u8]) -> Result<Option<TimeZone>, InvalidSchedule> {
@@ -98,7 +88,7 @@ fn parse(pattern: &str, zone: Option<TimeZone>, from: Timestamp, now: Timestamp)
         };
     }
     if let Some(interval) = pattern.strip_prefix("@every ") {
-        let nanos = duration::parse(interval.as_bytes()).filter(|nanos| *nanos >= SECOND)?;
+        let nanos = duration::parse(interval.as_bytes()).ok().filter(|nanos| *nanos >= SECOND)?;
         if zone.is_some() {
             return None;
         }

@@ -25,7 +25,7 @@ impl MessageTtl {
         if text.eq_ignore_ascii_case(b"never") {
             return Ok(MessageTtl::Never);
         }
-        if let Some(nanos) = duration::parse(text) {
+        if let Ok(nanos) = duration::parse(text) {
             let seconds = u64::try_from(nanos / 1_000_000_000).map_err(|_| InvalidTtl)?;
             return if seconds == 0 { Err(InvalidTtl) } else { Ok(MessageTtl::Seconds(seconds)) };
         }

@@ -1,16 +1,19 @@
 //! Points in time as the stores and the JSON of JetStream know them.
 //!
-//! [`Timestamp`] is what message records carry: signed nanoseconds since the Unix epoch (conventions). [`DateTime`] is what an operator or client wrote in RFC 3339 form: it reaches
+//! [`Timestamp`] is what message records carry: signed nanoseconds since the Unix epoch.
+//! [`DateTime`] is what an operator or client wrote in RFC 3339 form: it reaches
 //! further than 64-bit nanoseconds do and remembers its zone offset, so that a configuration is
 //! written back as it was read. Neither type reads a clock.
 
+use jiff::{SignedDuration, civil};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::fmt;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
-const SECONDS_PER_DAY: i64 = 86_400;
+/// Moments are counted from here on the calendar, since `jiff::Timestamp` ends a day before the year 9999 does.
+const EPOCH: civil::DateTime = civil::DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// Seconds from 0001-01-01 to 1970-01-01, negated: the zero time of the JSON forms.
 const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
 
@@ -138,72 +141,9 @@ pub struct DateTime {
 }
 
 /// A text that is not a date and time of RFC 3339.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("not a date and time of RFC 3339")]
 pub struct InvalidDateTime;
-
-impl fmt::Display for InvalidDateTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not a date and time of RFC 3339")
-    }
-}
-
-impl std::error::Error for InvalidDateTime {}
-
-/// The fields of a moment on the calendar, read at one zone offset.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Civil {
-    /// Year, astronomical.
-    pub year: i64,
-    /// Month, 1 to 12.
-    pub month: u8,
-    /// Day of the month, from 1.
-    pub day: u8,
-    /// Hour, 0 to 23.
-    pub hour: u8,
-    /// Minute, 0 to 59.
-    pub minute: u8,
-    /// Second, 0 to 59.
-    pub second: u8,
-    /// Day of the week, Sunday is 0.
-    pub weekday: u8,
-}
-
-impl Civil {
-    /// The calendar fields `seconds` after the Unix epoch, with no zone offset applied.
-    pub fn from_seconds(seconds: i64) -> Civil {
-        let days = seconds.div_euclid(SECONDS_PER_DAY);
-        let rest = seconds.rem_euclid(SECONDS_PER_DAY);
-        let (year, month, day) = civil_from_days(days);
-        Civil {
-            year,
-            month,
-            day,
-            hour: small(rest / 3600),
-            minute: small(rest / 60 % 60),
-            second: small(rest % 60),
-            weekday: small((days + 4).rem_euclid(7)),
-        }
-    }
-
-    /// Seconds since the Unix epoch of these fields, with no zone offset applied; the weekday is
-    /// not looked at.
-    pub fn to_seconds(self) -> i64 {
-        days_from_civil(self.year, i64::from(self.month), i64::from(self.day)) * SECONDS_PER_DAY
-            + i64::from(self.hour) * 3600
-            + i64::from(self.minute) * 60
-            + i64::from(self.second)
-    }
-}
-
-/// The number of days of a month.
-pub fn days_in_month(year: i64, month: u8) -> u8 {
-    match month {
-        4 | 6 | 9 | 11 => 30,
-        2 if year % 4 == 0 && (year % 100 != 0 || year % 400 == 0) => 29,
-        2 => 28,
-        _ => 31,
-    }
-}
 
 impl DateTime {
     /// The zero time, `0001-01-01T00:00:00Z`.
@@ -249,36 +189,48 @@ impl DateTime {
                 return DateTime::parse(&format!("2000-01-01T{time}")).map(|_| nearest);
             }
         }
-        let mut input = Digits { rest: text.as_bytes() };
-        let year = input.number(4)?;
-        input.expect(b'-')?;
-        let month = input.ranged(1, 12)?;
-        input.expect(b'-')?;
-        let day = input.ranged(1, i64::from(days_in_month(year, small(month))))?;
-        input.expect(b'T')?;
-        let hour = input.ranged(0, 23)?;
-        input.expect(b':')?;
-        let minute = input.ranged(0, 59)?;
-        input.expect(b':')?;
-        let second = input.ranged(0, 59)?;
-        let nanos = input.fraction()?;
-        let offset_minutes = input.offset()?;
-        let local = days_from_civil(year, month, day) * SECONDS_PER_DAY
-            + hour * 3600
-            + minute * 60
-            + second;
-        Ok(DateTime { seconds: local - i64::from(offset_minutes) * 60, nanos, offset_minutes })
+        DateTime::parse_strictly(text).ok_or(InvalidDateTime)
     }
+
+    /// `jiff` alone would also take the other forms of ISO 8601, and leap seconds.
+    fn parse_strictly(text: &str) -> Option<DateTime> {
+        let (local, mut rest) = text.split_at_checked(19)?;
+        if !has_shape(local, "9999-99-99T99:99:59") {
+            return None;
+        }
+        let local = local.parse::<civil::DateTime>().ok()?.duration_since(EPOCH).as_secs();
+        let mut nanos = 0;
+        if let Some(fraction) = rest.strip_prefix('.') {
+            rest = fraction.trim_start_matches(|c: char| c.is_ascii_digit());
+            let digits = fraction.strip_suffix(rest).filter(|digits| !digits.is_empty())?;
+            nanos = format!("{digits:0<9.9}").parse().ok()?;
+        }
+        let offset_minutes = match rest.split_at_checked(1)? {
+            ("Z", "") => 0,
+            (sign @ ("+" | "-"), offset) if has_shape(offset, "99:59") => {
+                let time: civil::Time = offset.parse().ok()?;
+                let minutes = i16::from(time.hour()) * 60 + i16::from(time.minute());
+                if sign == "-" { -minutes } else { minutes }
+            }
+            _ => return None,
+        };
+        Some(DateTime { seconds: local - i64::from(offset_minutes) * 60, nanos, offset_minutes })
+    }
+}
+
+/// Whether `text` is like `shape`, in which a digit stands for any digit up to itself.
+fn has_shape(text: &str, shape: &str) -> bool {
+    let fits = |(byte, most): (u8, u8)| match most {
+        b'0'..=b'9' => (b'0'..=most).contains(&byte),
+        _ => byte == most,
+    };
+    text.len() == shape.len() && text.bytes().zip(shape.bytes()).all(fits)
 }
 
 impl fmt::Display for DateTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let civil = Civil::from_seconds(self.seconds + i64::from(self.offset_minutes) * 60);
-        write!(
-            f,
-            "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}",
-            civil.year, civil.month, civil.day, civil.hour, civil.minute, civil.second
-        )?;
+        let local = SignedDuration::from_secs(self.seconds + i64::from(self.offset_minutes) * 60);
+        write!(f, "{}", EPOCH.saturating_add(local))?;
         if self.nanos != 0 {
             let digits = format!("{:09}", self.nanos);
             write!(f, ".{}", digits.trim_end_matches('0'))?;
@@ -305,110 +257,6 @@ impl<'de> Deserialize<'de> for DateTime {
     }
 }
 
-/// A cursor over the text of a date.
-struct Digits<'a> {
-    rest: &'a [u8],
-}
-
-impl Digits<'_> {
-    fn expect(&mut self, byte: u8) -> Result<(), InvalidDateTime> {
-        match self.rest.split_first() {
-            Some((first, rest)) if *first == byte => {
-                self.rest = rest;
-                Ok(())
-            }
-            _ => Err(InvalidDateTime),
-        }
-    }
-
-    fn number(&mut self, width: usize) -> Result<i64, InvalidDateTime> {
-        let (digits, rest) = self.rest.split_at_checked(width).ok_or(InvalidDateTime)?;
-        self.rest = rest;
-        digits
-            .iter()
-            .try_fold(0_i64, |value, digit| {
-                digit.is_ascii_digit().then(|| value * 10 + i64::from(digit - b'0'))
-            })
-            .ok_or(InvalidDateTime)
-    }
-
-    fn ranged(&mut self, low: i64, high: i64) -> Result<i64, InvalidDateTime> {
-        let value = self.number(2)?;
-        if (low..=high).contains(&value) { Ok(value) } else { Err(InvalidDateTime) }
-    }
-
-    fn fraction(&mut self) -> Result<u32, InvalidDateTime> {
-        if self.rest.first() != Some(&b'.') {
-            return Ok(0);
-        }
-        self.expect(b'.')?;
-        let (mut nanos, mut scale, mut seen) = (0_u32, 100_000_000_u32, false);
-        while let Some((digit, rest)) = self.rest.split_first() {
-            if !digit.is_ascii_digit() {
-                break;
-            }
-            nanos += u32::from(digit - b'0') * scale;
-            scale /= 10;
-            seen = true;
-            self.rest = rest;
-        }
-        if seen { Ok(nanos) } else { Err(InvalidDateTime) }
-    }
-
-    fn offset(&mut self) -> Result<i16, InvalidDateTime> {
-        let sign = match self.rest.split_first() {
-            Some((b'Z', [])) => return Ok(0),
-            Some((b'+', rest)) => {
-                self.rest = rest;
-                1
-            }
-            Some((b'-', rest)) => {
-                self.rest = rest;
-                -1
-            }
-            _ => return Err(InvalidDateTime),
-        };
-        let hours = self.ranged(0, 23)?;
-        self.expect(b':')?;
-        let minutes = self.ranged(0, 59)?;
-        if !self.rest.is_empty() {
-            return Err(InvalidDateTime);
-        }
-        i16::try_from(sign * (hours * 60 + minutes)).map_err(|_| InvalidDateTime)
-    }
-}
-
-/// A calendar field as a byte; fields are below 60 by construction.
-fn small(value: i64) -> u8 {
-    u8::try_from(value).unwrap_or(0)
-}
-
-/// Days since the Unix epoch of a date of the proleptic Gregorian calendar, counted in eras of
-/// 400 years that start on the first of March.
-fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let era = year.div_euclid(400);
-    let year_of_era = year.rem_euclid(400);
-    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year;
-    era * 146_097 + day_of_era - 719_468
-}
-
-/// The inverse of [`days_from_civil`].
-fn civil_from_days(days: i64) -> (i64, u8, u8) {
-    let shifted = days + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-    (year, small(month), small(day))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -422,6 +270,9 @@ mod tests {
             ("2000-02-29T12:00:00Z", 951_825_600),
             ("0001-01-01T00:00:00Z", ZERO_TIME_SECONDS),
             ("9999-12-31T23:59:59.999999999Z", 253_402_300_799),
+            ("9999-12-31T23:59:59-23:59", 253_402_300_799 + 86_340),
+            ("0000-01-01T00:00:00+23:59", -62_167_219_200 - 86_340),
+            ("1969-12-31T23:59:59.000000001Z", -1),
             ("2024-05-01T10:00:00+02:00", 1_714_550_400),
             ("2024-05-01T10:00:00.5-08:30", 1_714_588_200),
         ] {
@@ -448,6 +299,11 @@ mod tests {
             "2024-01-01T00:00:00Z ",
             "2024-01-01T00:00:00+0200",
             "2024-01-01T00:00:00+24:00",
+            "2024-01-01T00:00:00+02:60",
+            "2024-01-01 00:00:00Z",
+            "2024-01-01T00:00:00,5Z",
+            "2024-01-01T00:00:0\u{e9}Z",
+            "2024-01-01T00:00:00Z[UTC]",
         ] {
             assert_eq!(DateTime::parse(text), Err(InvalidDateTime), "{text}");
         }
@@ -457,6 +313,7 @@ mod tests {
     fn utc_stays_within_the_years_that_can_be_read() {
         for (text, utc) in [
             ("9999-12-31T23:59:59-05:00", "9999-12-31T23:59:59Z"),
+            ("2024-01-01T00:00:00.1234567899Z", "2024-01-01T00:00:00.123456789Z"),
             ("10000-01-01T04:59:59Z", "9999-12-31T23:59:59Z"),
             ("0000-01-01T00:00:00+05:00", "0000-01-01T00:00:00Z"),
             ("-001-12-31T19:00:00Z", "0000-01-01T00:00:00Z"),
@@ -481,12 +338,6 @@ mod tests {
         assert_eq!(Timestamp::from_nanos(i64::MIN), timestamps[0]);
     }
 
-    #[test]
-    fn weekday_of_the_epoch_is_thursday() {
-        assert_eq!(Civil::from_seconds(0).weekday, 4);
-        assert_eq!(Civil::from_seconds(-1).weekday, 3);
-    }
-
     proptest! {
         #[test]
         fn every_timestamp_survives_its_text(nanos in any::<i64>()) {
@@ -496,8 +347,11 @@ mod tests {
         }
 
         #[test]
-        fn civil_fields_invert(seconds in -62_135_596_800_i64..253_402_300_799) {
-            prop_assert_eq!(Civil::from_seconds(seconds).to_seconds(), seconds);
+        fn every_second_of_every_year_survives_its_text(
+            seconds in DateTime::MIN.seconds..=DateTime::MAX.seconds,
+        ) {
+            let moment = DateTime { seconds, ..DateTime::ZERO };
+            prop_assert_eq!(DateTime::parse(&moment.to_string()), Ok(moment));
         }
     }
 }

@@ -6,7 +6,6 @@
 //! know from the reference's logs. Nothing here recurses: depth is bounded, and costs no stack.
 
 use crate::compat::quote::quote;
-use std::fmt;
 
 /// Levels of nesting; more is an error.
 const MAX_DEPTH: usize = 10_000;
@@ -66,7 +65,8 @@ pub struct SubjectLists {
 }
 
 /// Why a text was refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct JsonError {
     text: String,
     at: Option<usize>,
@@ -88,14 +88,6 @@ impl JsonError {
         self.cut
     }
 }
-
-impl fmt::Display for JsonError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for JsonError {}
 
 /// Decodes an object called `name` with these fields. A field of an embedded struct is prefixed with that struct's name
 /// and a dot, which errors show. `set` gets the index and value of each decoded field.
@@ -410,7 +402,7 @@ fn unexpected(json: &[u8], at: usize, context: &str) -> JsonError {
         Some(b'\'') => format!(r"invalid character '\'' {context}"),
         Some(b'"') => format!("invalid character '\"' {context}"),
         Some(&byte) => {
-            let quoted = quote(char::from(byte).encode_utf8(&mut [0; 4]).as_bytes());
+            let quoted = quote(char::from(byte).encode_utf8(&mut [0; 4]));
             let shown = quoted.trim_matches('"');
             format!("invalid character '{shown}' {context}")
         }

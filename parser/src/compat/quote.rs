@@ -24,10 +24,31 @@ impl Display for Quoted<'_> {
     }
 }
 
-/// Quotes `bytes`, including the surrounding double quotes.
+/// Quotes `text`, including the surrounding double quotes.
 #[must_use]
-pub fn quote(bytes: &[u8]) -> String {
+pub fn quote(text: &str) -> String {
+    quote_bytes(text.as_bytes())
+}
+
+/// Like [`quote`], for what may not be UTF-8.
+#[must_use]
+pub fn quote_bytes(bytes: &[u8]) -> String {
     Quoted(bytes).to_string()
+}
+
+/// Appends `bytes` in double quotes, without allocating.
+pub fn quote_into(out: &mut Vec<u8>, bytes: &[u8]) {
+    struct Appending<'a>(&'a mut Vec<u8>);
+    impl Write for Appending<'_> {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            self.0.extend_from_slice(text.as_bytes());
+            Ok(())
+        }
+    }
+    out.push(b'"');
+    // Appending cannot fail.
+    let _ = write_escaped(&mut Appending(out), bytes);
+    out.push(b'"');
 }
 
 /// Writes `bytes` escaped as between double quotes, but without them.
@@ -106,7 +127,25 @@ mod tests {
             (b"\xf4\x90\x80\x80", r#""\xf4\x90\x80\x80""#),
             (b"\xc0\xaf", r#""\xc0\xaf""#),
         ] {
-            assert_eq!(quote(bytes), quoted, "{bytes:x?}");
+            assert_eq!(quote_bytes(bytes), quoted, "{bytes:x?}");
         }
+    }
+
+    #[test]
+    fn printable_text_stays_and_the_rest_is_escaped() {
+        for (text, quoted) in [
+            (&b""[..], r#""""#),
+            (b"ORDERS", r#""ORDERS""#),
+            (b"a\"b\\c", r#""a\"b\\c""#),
+            (b"\n\t\x01\x7f", r#""\n\t\x01\x7f""#),
+            ("\u{e9}\u{4e16}".as_bytes(), "\"\u{e9}\u{4e16}\""),
+            ("\u{200b}\u{e000}".as_bytes(), r#""\u200b\ue000""#),
+            (b"a\xffb", r#""a\xffb""#),
+        ] {
+            let mut out = Vec::new();
+            quote_into(&mut out, text);
+            assert_eq!(String::from_utf8_lossy(&out), quoted);
+        }
+        assert_eq!(quote("foo.>"), r#""foo.>""#);
     }
 }

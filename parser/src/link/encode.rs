@@ -7,7 +7,6 @@
 use crate::encode::decimal;
 use crate::line::has_no_separator;
 use bytes::BufMut;
-use std::fmt;
 
 /// The longest line that a peer with the default `max_control_line` accepts, in bytes.
 pub const MAX_LINE_BYTES: usize = 64 * 1024;
@@ -17,27 +16,18 @@ const RESERVED_BYTES: usize = 24;
 const MAX_NUMBER: u32 = 999_999_999;
 
 /// Why a message or an interest cannot be sent on a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
     /// A subject or name is empty, or contains a blank or a line end.
+    #[error("a subject or name is empty or contains white space")]
     InvalidField,
     /// The peer would refuse the line for its length.
+    #[error("its subjects and queue names are too long for a link")]
     LineTooLong,
     /// The peer would refuse the size of the payload.
+    #[error("it is larger than the other server accepts")]
     PayloadTooLarge,
 }
-
-impl fmt::Display for EncodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::InvalidField => "a subject or name is empty or contains white space",
-            Self::LineTooLong => "its subjects and queue names are too long for a link",
-            Self::PayloadTooLarge => "it is larger than the other server accepts",
-        })
-    }
-}
-
-impl std::error::Error for EncodeError {}
 
 /// Checks the fields of one line. Only those in `optional` may be empty, and are then left out.
 #[inline(always)]

@@ -4,9 +4,10 @@ use super::LinkKind;
 use crate::state::State;
 
 /// Why the bytes of a peer cannot be accepted.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// A byte that does not fit the grammar.
+    #[error("{} parser ERROR, state={}, i={index}: proto='{snippet}...'", kind.name(), state.number())]
     UnexpectedByte {
         /// The kind of connection.
         kind: LinkKind,
@@ -18,10 +19,13 @@ pub enum ParseError {
         snippet: Box<str>,
     },
     /// A command other than CONNECT came first.
+    #[error("authentication error")]
     ConnectRequired,
     /// The argument of a line is longer than the limit.
+    #[error("maximum control line exceeded")]
     MaxControlLine,
     /// The size of a message is above the limit.
+    #[error("maximum payload exceeded: {size} vs {limit}")]
     MaxPayload {
         /// Announced size in bytes, headers included.
         size: u32,
@@ -29,6 +33,7 @@ pub enum ParseError {
         limit: i64,
     },
     /// The arguments of a line are not those of its verb; the text for the log.
+    #[error("{0}")]
     Arguments(Box<str>),
 }
 
@@ -49,24 +54,3 @@ impl ParseError {
         }
     }
 }
-
-impl std::fmt::Display for ParseError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::UnexpectedByte { kind, state, index, snippet } => write!(
-                f,
-                "{} parser ERROR, state={}, i={index}: proto='{snippet}...'",
-                kind.name(),
-                state.number()
-            ),
-            Self::ConnectRequired => f.write_str("authentication error"),
-            Self::MaxControlLine => f.write_str("maximum control line exceeded"),
-            Self::MaxPayload { size, limit } => {
-                write!(f, "maximum payload exceeded: {size} vs {limit}")
-            }
-            Self::Arguments(text) => f.write_str(text),
-        }
-    }
-}
-
-impl std::error::Error for ParseError {}

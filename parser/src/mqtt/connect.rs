@@ -4,7 +4,7 @@ use super::error::{PacketError, Reason};
 use super::fields::{Fields, check_end, check_flags, text};
 use super::property::{Place, Properties, Property, check_response_topic};
 use super::{QoS, Version};
-use crate::compat::quote::quote;
+use crate::compat::quote::quote_bytes;
 
 /// Return codes of the CONNACK of 3.1.1.
 mod connack {
@@ -118,7 +118,7 @@ fn protocol(fields: &mut Fields<'_>) -> Result<(Version, bool), PacketError> {
             return Err(PacketError::new(Reason::UnsupportedProtocolVersion, text));
         }
         name => {
-            let name = quote(name);
+            let name = quote_bytes(name);
             let text = format!("expected connect packet with protocol name \"MQTT\", got {name}");
             return Err(PacketError::new(Reason::UnsupportedProtocolVersion, text));
         }

@@ -1,7 +1,5 @@
 //! Packet errors and reason codes.
 
-use std::fmt;
-
 /// Reason codes of MQTT 5 (its §2.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -53,7 +51,8 @@ pub enum Reason {
 }
 
 /// A packet that breaks the rules. The connection is to be closed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct PacketError {
     /// The text for the log.
     pub text: String,
@@ -86,11 +85,3 @@ impl PacketError {
         self
     }
 }
-
-impl fmt::Display for PacketError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for PacketError {}

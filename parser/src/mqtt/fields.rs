@@ -2,7 +2,7 @@
 
 use super::error::{PacketError, Reason};
 use super::{PacketId, Version};
-use crate::compat::quote::quote;
+use crate::compat::quote::quote_bytes;
 
 /// Takes fields from the front of a packet's body.
 #[derive(Debug, Clone, Copy)]
@@ -88,10 +88,10 @@ fn missing(field: &str, what: &str) -> PacketError {
 /// Validates a text: UTF-8 without NUL.
 pub(super) fn text<'a>(bytes: &'a [u8], field: &str) -> Result<&'a str, PacketError> {
     let text = std::str::from_utf8(bytes).map_err(|_| {
-        PacketError::malformed(format!("invalid utf8 for {field} {}", quote(bytes)))
+        PacketError::malformed(format!("invalid utf8 for {field} {}", quote_bytes(bytes)))
     })?;
     if memchr::memchr(0, bytes).is_some() {
-        let quoted = quote(bytes);
+        let quoted = quote_bytes(bytes);
         return Err(PacketError::malformed(format!("invalid null character in {field} {quoted}")));
     }
     Ok(text)

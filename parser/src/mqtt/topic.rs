@@ -22,7 +22,7 @@ const ESCAPES: [(&str, char); 5] =
 /// When the topic has wildcards, or a control character that [`filter_to_subject`] refuses.
 pub fn to_subject(topic: &str) -> Result<Cow<'_, str>, PacketError> {
     if topic.contains(['+', '#']) {
-        let text = format!("wildcards not allowed in publish's topic: {}", quote(topic.as_bytes()));
+        let text = format!("wildcards not allowed in publish's topic: {}", quote(topic));
         return Err(PacketError::new(Reason::TopicNameInvalid, text));
     }
     convert(topic, Reason::TopicNameInvalid)

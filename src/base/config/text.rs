@@ -3,16 +3,12 @@
 //!
 //! Operators' tools match on these texts, so they are spelled here once and tested by table.
 
+use parser::compat::duration::{self, GoDuration};
+pub use parser::compat::quote::quote;
 use parser::compat::quote::write_escaped_char;
-use std::fmt::{self, Write};
+use std::fmt;
 use std::io;
 use std::time::Duration;
-
-/// The text in double quotes, with control and unprintable characters escaped.
-#[must_use]
-pub fn quote(text: &str) -> String {
-    parser::compat::quote::quote(text.as_bytes())
-}
 
 /// A list of texts, each quoted, in square brackets and separated by spaces.
 #[must_use]
@@ -80,40 +76,14 @@ impl From<Duration> for SignedDuration {
 impl fmt::Display for SignedDuration {
     /// `2m0s`, `1.5s`, `50ms`, `-3ns`, `0s`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 < 0 {
-            f.write_char('-')?;
-        }
-        let nanos = self.0.unsigned_abs();
-        let (unit, name) = match nanos {
-            0 => return f.write_str("0s"),
-            1..1_000 => (1, "ns"),
-            1_000..1_000_000 => (1_000, "µs"),
-            1_000_000..1_000_000_000 => (1_000_000, "ms"),
-            _ => (1_000_000_000, "s"),
-        };
-        let (whole, rest) = (nanos / unit, nanos % unit);
-        let (hours, minutes) = (whole / 3600, whole / 60 % 60);
-        let whole = if name == "s" { whole % 60 } else { whole };
-        if name == "s" && hours > 0 {
-            write!(f, "{hours}h")?;
-        }
-        if name == "s" && (hours > 0 || minutes > 0) {
-            write!(f, "{minutes}m")?;
-        }
-        write!(f, "{whole}")?;
-        if rest > 0 {
-            let width = unit.ilog10() as usize;
-            let digits = format!("{rest:0width$}");
-            write!(f, ".{}", digits.trim_end_matches('0'))?;
-        }
-        f.write_str(name)
+        f.write_str(&duration::format(self.0))
     }
 }
 
 /// A duration as operators read and write it: `2m0s`, `50ms`.
 #[must_use]
 pub fn duration(d: Duration) -> String {
-    SignedDuration::from(d).to_string()
+    GoDuration(d).to_string()
 }
 
 /// Parses a duration: a signed sequence of decimal numbers, each with a unit (`h`, `m`, `s`,
@@ -122,104 +92,7 @@ pub fn duration(d: Duration) -> String {
 /// # Errors
 /// The text of the error, beginning with `time: `.
 pub fn parse_duration(text: &str) -> Result<SignedDuration, String> {
-    let invalid = || format!("time: invalid duration {}", quote_time(text));
-    let (negative, mut rest) = match text.as_bytes().first() {
-        Some(b'-') => (true, text.get(1..).unwrap_or("")),
-        Some(b'+') => (false, text.get(1..).unwrap_or("")),
-        _ => (false, text),
-    };
-    if rest == "0" {
-        return Ok(SignedDuration::ZERO);
-    }
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    // Sums are kept as magnitudes up to 2^63, so that the most negative duration is reachable.
-    const LIMIT: u64 = 1 << 63;
-    let mut total: u64 = 0;
-    while !rest.is_empty() {
-        let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let (whole_text, after) = rest.split_at(digits);
-        let mut whole: u64 = 0;
-        for digit in whole_text.bytes() {
-            whole = whole
-                .checked_mul(10)
-                .and_then(|w| w.checked_add(u64::from(digit - b'0')))
-                .filter(|&w| w <= LIMIT)
-                .ok_or_else(invalid)?;
-        }
-        let (mut fraction, mut scale, mut fraction_digits) = (0u64, 1f64, 0);
-        let mut after = after;
-        if let Some(tail) = after.strip_prefix('.') {
-            let end = tail.len() - tail.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-            fraction_digits = end;
-            let (fraction_text, tail) = tail.split_at(end);
-            for digit in fraction_text.bytes() {
-                // Digits beyond the precision of 63 bits are dropped.
-                let Some(next) = fraction
-                    .checked_mul(10)
-                    .and_then(|w| w.checked_add(u64::from(digit - b'0')))
-                    .filter(|&w| w < LIMIT)
-                else {
-                    break;
-                };
-                fraction = next;
-                scale *= 10.0;
-            }
-            after = tail;
-        }
-        if digits == 0 && fraction_digits == 0 {
-            return Err(invalid());
-        }
-        let end = after.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(after.len());
-        let (unit, tail) = after.split_at(end);
-        let unit_nanos: u64 = match unit {
-            "" => return Err(format!("time: missing unit in duration {}", quote_time(text))),
-            "ns" => 1,
-            "us" | "µs" | "μs" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000,
-            _ => {
-                let unit = quote_time(unit);
-                return Err(format!("time: unknown unit {unit} in duration {}", quote_time(text)));
-            }
-        };
-        let mut part = whole.checked_mul(unit_nanos).filter(|&p| p <= LIMIT).ok_or_else(invalid)?;
-        if fraction > 0 {
-            // The product is below one unit, which fits: an hour is 3.6e12 nanoseconds.
-            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-            #[expect(clippy::cast_precision_loss)]
-            let nanos = (fraction as f64 * (unit_nanos as f64 / scale)) as u64;
-            part = part.checked_add(nanos).filter(|&p| p <= LIMIT).ok_or_else(invalid)?;
-        }
-        total = total.checked_add(part).filter(|&t| t <= LIMIT).ok_or_else(invalid)?;
-        rest = tail;
-    }
-    if negative {
-        return Ok(SignedDuration(0i64.checked_sub_unsigned(total).ok_or_else(invalid)?));
-    }
-    i64::try_from(total).map(SignedDuration).map_err(|_| invalid())
-}
-
-/// The quoting used inside duration errors: every byte that is not plain ASCII becomes `\xNN`.
-fn quote_time(text: &str) -> String {
-    let mut out = String::from("\"");
-    for c in text.chars() {
-        let mut utf8 = [0; 4];
-        match c {
-            '"' | '\\' => out.extend(['\\', c]),
-            ' '..='\x7f' => out.push(c),
-            _ => {
-                for byte in c.encode_utf8(&mut utf8).bytes() {
-                    let _ = write!(out, "\\x{byte:02x}");
-                }
-            }
-        }
-    }
-    out.push('"');
-    out
+    duration::parse(text.as_bytes()).map(SignedDuration).map_err(|error| error.to_string())
 }
 
 /// Seconds as a floating point number to a duration; negative ones are cut to zero, too large
@@ -237,23 +110,8 @@ pub fn seconds(value: f64) -> Duration {
 /// ones (below 1e-4 and from 1e21 on).
 #[must_use]
 pub fn float(value: f64) -> String {
-    float_with(value, 1e-4)
-}
-
-/// A floating point number as JSON has it: an exponent below 1e-6 and from 1e21 on.
-#[must_use]
-pub fn json_float(value: f64) -> String {
-    let text = float_with(value, 1e-6);
-    // JSON drops the leading zero of a two-digit negative exponent.
-    match text.split_once("e-0") {
-        Some((mantissa, digit)) => format!("{mantissa}e-{digit}"),
-        None => text,
-    }
-}
-
-fn float_with(value: f64, smallest: f64) -> String {
     let magnitude = value.abs();
-    if magnitude != 0.0 && (magnitude < smallest || magnitude >= 1e21) {
+    if magnitude != 0.0 && !(1e-4..1e21).contains(&magnitude) {
         let text = format!("{value:e}");
         if let Some((mantissa, exponent)) = text.split_once('e') {
             let (sign, digits) = match exponent.strip_prefix('-') {
@@ -434,7 +292,8 @@ mod tests {
             (1e21, "1e+21", "1e+21"),
             (1e20, "100000000000000000000", "100000000000000000000"),
         ] {
-            assert_eq!((float(value), json_float(value)), (text.to_owned(), json.to_owned()));
+            assert_eq!(float(value), text);
+            assert_eq!(parser::compat::json_write::to_vec(&value).expect("JSON"), json.as_bytes());
         }
     }
 

@@ -70,7 +70,7 @@ impl Issues {
 }
 
 pub(super) fn quoted(text: &str) -> String {
-    quote(text.as_bytes())
+    quote(text)
 }
 
 /// Checks a subject.

@@ -111,7 +111,7 @@ fn values(
         let found = tags.iter().filter_map(|tag| tag.strip_prefix(&key).map(str::to_owned));
         return Ok(Values::Tag(name.to_owned(), found.collect()));
     }
-    let (subject, operation) = (quote(subject.as_bytes()), quote(operation.as_bytes()));
+    let (subject, operation) = (quote(subject), quote(operation));
     Err(format!("template operation in {subject}: {operation} is not defined"))
 }
 
@@ -132,7 +132,7 @@ fn expand_list(
                 Values::One(value) => vec![value],
                 Values::Tag(_, found) if !found.is_empty() => found,
                 Values::Tag(name, _) if denies => {
-                    let (subject, name) = (quote(subject.as_bytes()), quote(name.as_bytes()));
+                    let (subject, name) = (quote(subject), quote(&name));
                     return Err(format!(
                         "generated invalid subject {subject}: {name} is not defined"
                     ));

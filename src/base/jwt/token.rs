@@ -5,9 +5,9 @@ use super::json::Object;
 use crate::base::nkey;
 use data_encoding::{BASE32_NOPAD, BASE64URL_NOPAD, Encoding};
 use nkeys::KeyPair;
+use parser::compat::json_write;
 use serde::Serialize;
 use sha2::{Digest, Sha512_256};
-use std::fmt;
 use std::sync::LazyLock;
 
 /// The longest token that is decoded, in bytes.
@@ -17,7 +17,8 @@ pub const MAX_TOKEN_BYTES: usize = 1024 * 1024;
 const HEADER: &str = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
 
 /// Why a token was refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct DecodeError(String);
 
 impl DecodeError {
@@ -25,14 +26,6 @@ impl DecodeError {
         DecodeError(text.into())
     }
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 /// Bits that do not fill a byte need not be zero, and line ends do not count.
 static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
@@ -88,7 +81,7 @@ fn check_header(json: &[u8]) -> Result<i64, DecodeError> {
         .map_err(|e| DecodeError(e.to_string()))?;
     let header = Object::of(&json, "Header")?;
     let (kind, algorithm) = (header.text("typ")?, header.text("alg")?);
-    let quoted = |text: &str| parser::compat::quote::quote(text.as_bytes());
+    let quoted = |text: &str| parser::compat::quote::quote(text);
     if !kind.eq_ignore_ascii_case("jwt") {
         return Err(DecodeError(format!("not supported type {}", quoted(&kind))));
     }
@@ -137,10 +130,9 @@ pub fn encode(
     base.issuer = key.public_key();
     base.issued_at = now;
     base.id = String::new();
-    let json = crate::base::json::to_vec(&base).map_err(|e| e.to_string())?;
+    let json = json_write::to_vec(&base).map_err(|e| e.to_string())?;
     base.id = BASE32_NOPAD.encode(&Sha512_256::digest(&json));
-    let json =
-        crate::base::json::to_vec(&Token { base: &base, nats }).map_err(|e| e.to_string())?;
+    let json = json_write::to_vec(&Token { base: &base, nats }).map_err(|e| e.to_string())?;
     let mut token = BASE64URL_NOPAD.encode(HEADER.as_bytes());
     token.push('.');
     BASE64URL_NOPAD.encode_append(&json, &mut token);

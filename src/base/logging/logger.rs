@@ -50,24 +50,15 @@ pub struct LogOptions {
 }
 
 /// Why a log destination could not be opened; the text is what the reference prints.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The log file.
+    #[error("error opening file: {0}")]
     File(PathError),
     /// The local or remote syslog, or its URL.
+    #[error("{0}")]
     Syslog(String),
 }
-
-impl fmt::Display for LogError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LogError::File(error) => write!(f, "error opening file: {error}"),
-            LogError::Syslog(text) => f.write_str(text),
-        }
-    }
-}
-
-impl std::error::Error for LogError {}
 
 /// What the caller of [`Logger::fatalf`] has to do next.
 #[must_use]

@@ -20,13 +20,13 @@
 
 use super::response::{Response, Status};
 use crate::base::config::options::ocsp::OcspCacheOptions;
-use crate::base::json;
 use crate::base::logging::Logger;
 use crate::base::process::errno::error_text;
 use data_encoding::BASE64;
 use jiff::Timestamp;
 use minlz::s2;
 use parking_lot::{Condvar, Mutex};
+use parser::compat::json_write;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -369,7 +369,7 @@ impl Cache {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
             _ => {}
         }
-        let text = json::to_vec_indented(entries, " ").map_err(io::Error::other)?;
+        let text = json_write::to_vec_indented(entries, " ").map_err(io::Error::other)?;
         write_and_rename(directory, TEMPORARY, &path, &text)?;
         Ok(text.len())
     }

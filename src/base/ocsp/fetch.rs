@@ -131,9 +131,8 @@ impl Fetcher {
     }
 
     fn ask(&self, verb: &str, request: &Request<'_>) -> Result<Response, String> {
-        client::send(request, self.tls()).map_err(|e| {
-            format!("{verb} {}: {e}", parser::compat::quote::quote(request.url.as_bytes()))
-        })
+        client::send(request, self.tls())
+            .map_err(|e| format!("{verb} {}: {e}", parser::compat::quote::quote(request.url)))
     }
 
     fn tls(&self) -> Option<&Arc<ClientConfig>> {

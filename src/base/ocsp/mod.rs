@@ -5,10 +5,9 @@
 //! * [`responder_limiter`]: how long responders are waited for;
 //! * [`staple`]: the server's own certificate, and the thread that keeps its staple fresh;
 //! * [`chains`], [`peer`]: whether a client's certificates are good;
-//! * [`cache`]: what responders said of them;
-//! * [`pool`]: the threads on which handshakes wait for all this.
+//! * [`cache`]: what responders said of them.
 //!
-//! A reactor never waits: a handshake that may have to ask a responder is carried out by the pool
+//! A reactor never waits: a handshake that may have to ask a responder is carried out by a thread pool
 //! ([`eventloop::Handshake`]), one step after the other.
 
 pub mod cache;
@@ -16,7 +15,6 @@ pub mod certificate;
 pub mod chains;
 pub mod fetch;
 pub mod peer;
-pub mod pool;
 pub mod request;
 pub mod responder_limiter;
 pub mod response;
@@ -26,6 +24,7 @@ pub mod staple;
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::OcspPeerOptions;
 use crate::base::logging::Logger;
+use crate::base::thread_pool::{Order, ThreadPool};
 use crate::base::tls::verifier::{self, Refusal};
 use cache::Cache;
 use certificate::Certificate;
@@ -34,12 +33,16 @@ use fetch::Fetcher;
 use jiff::Timestamp;
 use parking_lot::RwLock;
 use peer::{PeerVerifier, REJECTED};
-use pool::Pool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The time for a responder where none is configured, or none at all.
 const CA_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each may wait for a responder that does not answer, and the others must go on.
+const MAX_THREADS: usize = 64;
+
+/// One step of a handshake.
+type Job = Box<dyn FnOnce() + Send>;
 
 /// What a server has for all of this.
 pub struct Ocsp {
@@ -47,8 +50,8 @@ pub struct Ocsp {
     fetcher: Arc<Fetcher>,
     /// What is known of clients' certificates. Keeps nothing until clients are to be checked.
     cache: RwLock<Option<Arc<Cache>>>,
-    /// Where handshakes wait.
-    pub pool: Arc<Pool>,
+    /// Where handshakes wait. Each has at most one step here, which bounds the queue.
+    pool: ThreadPool<Job>,
     /// Publishes events about refused clients.
     events: OnceLock<Arc<dyn OcspEvents>>,
 }
@@ -76,7 +79,7 @@ impl Ocsp {
             log,
             fetcher: Arc::default(),
             cache: RwLock::new(None),
-            pool: Arc::default(),
+            pool: ThreadPool::new("ocsp", MAX_THREADS, Order::OldestFirst, |job: Job| job()),
             events: OnceLock::new(),
         })
     }
@@ -192,10 +195,11 @@ impl Ocsp {
         mut handshake: Handshake,
         done: impl FnOnce(Handshake, Refusal) + Send + 'static,
     ) -> std::io::Result<()> {
-        self.pool.run(Box::new(move || {
+        let step = move || {
             handshake.step();
             done(handshake, verifier::take_refusal());
-        }))
+        };
+        self.pool.submit(Box::new(step)).map(drop)
     }
 
     /// Asks responders.

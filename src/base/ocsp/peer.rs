@@ -10,9 +10,9 @@ use super::fetch::web_endpoints;
 use super::request::request;
 use super::response::{Response, Status};
 use crate::base::config::options::tls::OcspPeerOptions;
-use crate::base::format::GoDuration;
 use crate::base::logging::Logger;
 use jiff::{SignedDuration, Timestamp};
+use parser::compat::duration::GoDuration;
 use std::time::Duration;
 
 /// Why a client was refused, as it hears and as the log tells.

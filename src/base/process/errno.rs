@@ -3,32 +3,22 @@
 //! The reference's texts for error numbers are its own, the same on every C library, lower case
 //! and without a number; they appear in fatal lines and on stderr, where scripts match on them.
 
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// An operation on a path that failed; shows as `<operation> <path>: <reason>`.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{operation} {}: {}", path.display(), error_text(error))]
 pub struct PathError {
     /// The operation, such as `open`.
     pub operation: &'static str,
     /// What it was tried on.
     pub path: PathBuf,
     /// Why it failed.
+    #[source]
     pub error: io::Error,
-}
-
-impl Display for PathError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}: {}", self.operation, self.path.display(), error_text(&self.error))
-    }
-}
-
-impl std::error::Error for PathError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.error)
-    }
 }
 
 /// The text of an I/O error in the reference's words.

@@ -1,6 +1,7 @@
 //! The ports file: where the server can be reached, for those who let it choose
 //! its ports. It is written once all the listeners it names are up and removed on shutdown.
 
+use parser::compat::json_write;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -53,7 +54,7 @@ pub fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
 /// When it cannot be written; logged as `Error writing ports file (<path>): <error>`.
 pub fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
     let failed = |operation| move |error| PathError { operation, path: path.into(), error };
-    let json = crate::base::json::to_vec(ports).map_err(|error| failed("write")(error.into()))?;
+    let json = json_write::to_vec(ports).map_err(|error| failed("write")(error.into()))?;
     fs::write(path, json).map_err(failed("open"))
 }
 

@@ -10,7 +10,7 @@ use crate::core::delivery::Fanout;
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Io;
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -88,7 +88,7 @@ impl Client {
                 None => true,
             };
         if !allowed {
-            let quoted = quote(subject);
+            let quoted = quote_bytes(subject);
             self.shared.error_about(subject, format_args!("Publish Violation - Subject {quoted}"));
         }
         allowed
@@ -111,7 +111,7 @@ impl Client {
             true => self.may_subscribe(subject, queue),
             false => !self.is_denied(subject),
         };
-        let (quoted, shown) = (quote(subject), String::from_utf8_lossy(sid).into_owned());
+        let (quoted, shown) = (quote_bytes(subject), String::from_utf8_lossy(sid).into_owned());
         if !allowed {
             let text = format!("Subscription Violation - Subject {quoted}, SID {shown}");
             return Err((true, text));

@@ -14,7 +14,6 @@ mod traced;
 pub(crate) use adapter::LoginState;
 
 use crate::base::closed::ClosedState;
-use crate::base::format::GoDuration;
 use crate::base::info::validate_client_info;
 use crate::base::logging::trace::Direction;
 use crate::base::process::errno::{connection_error, error_text};
@@ -40,7 +39,8 @@ use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, 
 use jetstream::api::subjects::is_dead_letter_reply;
 use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use parser::client::{Limits, Op, ParseError, Parser, Pub};
-use parser::compat::quote::quote;
+use parser::compat::duration::GoDuration;
+use parser::compat::quote::{quote, quote_bytes};
 use parser::encode;
 use parser::redact::redact_connect;
 use pre_connect::PreConnect;
@@ -564,7 +564,7 @@ impl Client {
         if settings.max_subscription_tokens > 0 {
             let tokens = 1 + memchr::memchr_iter(b'.', subject).count();
             if tokens > settings.max_subscription_tokens {
-                let s = quote(subject);
+                let s = quote_bytes(subject);
                 self.send_error(
                     io,
                     &format!("Permissions Violation for Subscription to {s}, too many tokens"),
@@ -616,15 +616,15 @@ impl Client {
         for (exporter, shadow) in shadows(&self.account, sub, imports) {
             self.shared.debug(format_args!(
                 "Creating import subscription on {} from account {}",
-                quote(shadow.subject()),
-                quote(exporter.name.as_bytes())
+                quote_bytes(shadow.subject()),
+                quote(&exporter.name)
             ));
             if exporter.subscribe(&shadow).is_ok() {
                 self.shared.remember_shadow(sub, shadow);
             } else {
                 self.shared.error(format_args!(
                     "Could not add shadow import subscription for account {}",
-                    quote(exporter.name.as_bytes())
+                    quote(&exporter.name)
                 ));
             }
         }
@@ -659,9 +659,9 @@ impl Client {
 
     #[cold]
     fn subscribe_violation(&self, io: &mut Io<'_>, raw: &[u8], queue: Option<&[u8]>, sid: &[u8]) {
-        let (subject, sid) = (quote(raw), String::from_utf8_lossy(sid));
+        let (subject, sid) = (quote_bytes(raw), String::from_utf8_lossy(sid));
         let error = format!("Permissions Violation for Subscription to {subject}");
-        match queue.map(quote) {
+        match queue.map(quote_bytes) {
             None => {
                 self.send_error(io, &error);
                 self.shared.error_about(
@@ -910,7 +910,7 @@ impl Client {
 
     #[cold]
     fn reply_violation(&self, io: &mut Io<'_>, reply: &[u8]) {
-        let reply = quote(reply);
+        let reply = quote_bytes(reply);
         self.send_error(io, &format!("Permissions Violation for Publish with Reply of {reply}"));
         self.shared.error(format_args!("Publish Violation - Reply {reply}"));
     }
@@ -924,7 +924,7 @@ impl Client {
 
     #[cold]
     fn publish_violation(&self, io: &mut Io<'_>, raw: &[u8]) {
-        let subject = quote(raw);
+        let subject = quote_bytes(raw);
         self.send_error(io, &format!("Permissions Violation for Publish to {subject}"));
         self.shared.error_about(raw, format_args!("Publish Violation - Subject {subject}"));
     }

@@ -6,7 +6,7 @@ use crate::core::auth::read_permissions::{self, Published, Refusal};
 use crate::core::delivery::{Fanout, OwnedMessage};
 use eventloop::Io;
 use parser::client::Pub;
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 use parser::encode::{self, Decimal};
 use std::sync::atomic::Ordering;
 
@@ -19,7 +19,7 @@ impl Client {
         let subject = message.subject;
         checked.inspect_err(|Refusal { text, .. }| {
             self.shared.server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
-            let quoted = quote(subject);
+            let quoted = quote_bytes(subject);
             let line = format_args!("Publish Violation - Subject {quoted}: {text}");
             self.shared.error_about(subject, line);
         })
@@ -51,7 +51,10 @@ impl Client {
         reply: &[u8],
         refusal: &Refusal,
     ) {
-        self.send_error(io, &format!("Permissions Violation for Publish to {}", quote(subject)));
+        self.send_error(
+            io,
+            &format!("Permissions Violation for Publish to {}", quote_bytes(subject)),
+        );
         let Some(inbox) = self.own_subscription(reply) else { return };
         let (header, json) = refusal.reply(self.limits.headers);
         let out = io.reply();

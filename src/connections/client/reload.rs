@@ -15,7 +15,7 @@ use crate::core::auth::{Denial, User};
 use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Io;
-use parser::compat::quote::quote;
+use parser::compat::quote::{quote, quote_bytes};
 use std::sync::Arc;
 
 impl Client {
@@ -115,9 +115,9 @@ impl Client {
         denied.sort_by(|a, b| a.sid().cmp(b.sid()));
         for sub in denied {
             self.remove(&sub);
-            let (subject, sid) = (quote(sub.subject()), quote(sub.sid()));
+            let (subject, sid) = (quote_bytes(sub.subject()), quote_bytes(sub.sid()));
             let queue = match sub.queue() {
-                Some(queue) if !queue.is_empty() => format!("using queue {} ", quote(queue)),
+                Some(queue) if !queue.is_empty() => format!("using queue {} ", quote_bytes(queue)),
                 _ => String::new(),
             };
             self.send_error(
@@ -135,11 +135,11 @@ impl Client {
     fn named(&self) -> String {
         let o = &self.login.options;
         if !o.nkey.is_empty() {
-            format!("Nkey {}", quote(o.nkey.as_bytes()))
+            format!("Nkey {}", quote(&o.nkey))
         } else if !o.user.is_empty() {
-            format!("User {}", quote(o.user.as_bytes()))
+            format!("User {}", quote(&o.user))
         } else if !o.jwt.is_empty() {
-            format!("JWT User {}", quote(self.login.token_user().as_bytes()))
+            format!("JWT User {}", quote(self.login.token_user()))
         } else if !o.auth_token.is_empty() {
             "Token \"[REDACTED]\"".to_owned()
         } else {

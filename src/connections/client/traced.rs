@@ -8,7 +8,7 @@ use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, T
 use crate::core::peers::ClientShared;
 use eventloop::{Input, Io};
 use parser::client::{ParseError, Pub};
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 use parser::headers;
 
 /// Describes a client as the ingress of a trace. `error` writes to its log.
@@ -94,11 +94,11 @@ impl Client {
                 tracer = back;
             }
             Err(Refused::Subject) => {
-                let subject = quote(p.subject);
+                let subject = quote_bytes(p.subject);
                 tracer.refused(&format!("Permissions Violation for Publish to {subject}"));
             }
             Err(Refused::Reply) => {
-                let reply = quote(p.reply);
+                let reply = quote_bytes(p.reply);
                 tracer.refused(&format!("Permissions Violation for Publish with Reply of {reply}"));
             }
         }

@@ -5,6 +5,7 @@
 use super::names::{IdHash, SESSIONS};
 use data_encoding::BASE64;
 use jetstream::config::{ConsumerConfig, StreamConfig};
+use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,7 +49,7 @@ pub struct Request {
 
 fn json<T: Serialize>(value: &T) -> Vec<u8> {
     // Serialising plain structures into memory cannot fail.
-    crate::base::json::to_vec(value).unwrap_or_default()
+    json_write::to_vec(value).unwrap_or_default()
 }
 
 fn request(kind: &'static str, subject: String, body: Vec<u8>) -> Request {

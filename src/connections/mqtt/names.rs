@@ -4,8 +4,8 @@
 pub use crate::core::peers::mqtt::MESSAGES_PREFIX;
 
 use crate::base::identity::name_hash;
-use crate::base::json;
 use crate::core::peers::mqtt::{RELEASE_PREFIX, STAGED_PREFIX};
+use parser::compat::json_write;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use std::fmt;
@@ -114,7 +114,7 @@ pub fn request_info(account: &str) -> Vec<u8> {
         acc: &'a str,
     }
     // Serialising a plain structure into memory cannot fail.
-    let json = json::to_vec(&Info { acc: account }).unwrap_or_default();
+    let json = json_write::to_vec(&Info { acc: account }).unwrap_or_default();
     [b"NATS/1.0\r\nNats-Request-Info: ", &json[..], b"\r\n\r\n\r\n"].concat()
 }
 

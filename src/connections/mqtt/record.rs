@@ -4,8 +4,8 @@
 //! drops; it does not serve MQTT 5 clients.
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, level_above};
-use crate::base::json;
 use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use parser::compat::json_write;
 use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
@@ -221,7 +221,7 @@ impl Record {
     /// The bytes to be stored.
     pub fn encode(&self) -> Vec<u8> {
         // Serialising plain structures into memory cannot fail.
-        json::to_vec(self).unwrap_or_default()
+        json_write::to_vec(self).unwrap_or_default()
     }
 }
 

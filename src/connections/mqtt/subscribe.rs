@@ -160,7 +160,7 @@ impl Connection {
             let parsed = match Parsed::new(filter.topic, version) {
                 Ok(parsed) => parsed,
                 Err(error) => {
-                    let topic = quote(filter.topic.as_bytes());
+                    let topic = quote(filter.topic);
                     self.shared().error(format_args!("invalid topic {topic}: {error}"));
                     codes.push(refusal(error.reason));
                     continue;
@@ -291,7 +291,7 @@ impl Connection {
         let Some(mut subscribing) = self.subscribing.take() else { return };
         for (requested, granted) in subscribing.requested.iter_mut().zip(granted) {
             if let Some(text) = granted.refused {
-                let subject = quote(requested.subject.as_bytes());
+                let subject = quote(&requested.subject);
                 self.shared().error(format_args!(
                     "Unable to add JetStream consumer for subscription on {subject}: err={text}"
                 ));
@@ -351,7 +351,7 @@ impl Connection {
                 && retained.qos == QoS::ExactlyOnce
                 && requested.filter.qos() == QoS::ExactlyOnce
             {
-                let subject = quote(requested.subject.as_bytes());
+                let subject = quote(&requested.subject);
                 session.client.warn(format_args!(
                     "Rejecting retained message with QoS2 for subscription {subject}, as configured"
                 ));

@@ -15,7 +15,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::{is_subset_match, is_valid_subject, subject_has_wildcard};
 use ::sublist::transform::{SubjectTransform, transform_tokenize, transform_untokenize};
 use ahash::RandomState;
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
@@ -63,7 +63,7 @@ impl Target {
 }
 
 fn no_transform(kind: &str, from: &[u8], to: &[u8], reason: &str) -> String {
-    let (from, to) = (quote(from), quote(to));
+    let (from, to) = (quote_bytes(from), quote_bytes(to));
     format!(
         "failed to create mapping transform for {kind} import subject from {from} to {to}: {reason}"
     )

@@ -17,7 +17,7 @@ use ::sublist::subject::{
     is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide,
 };
 use ::sublist::transform::transform_untokenize;
-use parser::compat::quote::quote;
+use parser::compat::quote::{quote, quote_bytes};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -420,9 +420,9 @@ fn service(
         return Err(format!(
             "duplicate service import subject {}, previously used in import for account {}, \
              subject {}",
-            quote(here),
-            quote(exporter.name.as_bytes()),
-            quote(&duplicate.to)
+            quote_bytes(here),
+            quote(&exporter.name),
+            quote_bytes(&duplicate.to)
         ));
     }
     Ok(export.clone())

@@ -13,7 +13,7 @@ use jetstream::api::shapes::CREATE_CONSUMER_REQUEST;
 use jetstream::consumer::config::extensions::DEAD_LETTER_SUBJECT;
 use jetstream::headers;
 use memchr::memmem;
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
@@ -176,7 +176,7 @@ fn check_dead_letter_subject(permissions: &Permissions, body: &[u8]) -> Result<(
 }
 
 fn shown(subject: &str) -> String {
-    quote(subject.as_bytes().get(..256).unwrap_or(subject.as_bytes()))
+    quote_bytes(subject.as_bytes().get(..256).unwrap_or(subject.as_bytes()))
 }
 
 fn check_length(body: &[u8]) -> Result<(), String> {

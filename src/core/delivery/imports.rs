@@ -16,6 +16,7 @@ use crate::core::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Stager;
 use jetstream::headers::RELAYED_TO_SYSTEM;
+use parser::compat::json_write;
 use parser::headers;
 use parser::mqtt::QoS;
 use std::sync::Arc;
@@ -498,7 +499,7 @@ enum Traced {
 /// Returns the request with a `Nats-Request-Info` header.
 fn with_info(message: &Message<'_>, info: &ClientInfo, to_system: bool) -> OwnedMessage {
     // Serialising a plain structure into memory cannot fail.
-    let json = crate::base::json::to_vec(info).unwrap_or_default();
+    let json = json_write::to_vec(info).unwrap_or_default();
     let (header, rest) = message.payload_crlf.split_at(message.header_len);
     let relayed = to_system.then(|| headers::select(header, &RELAYED_TO_SYSTEM));
     let header = relayed.as_deref().unwrap_or(header);

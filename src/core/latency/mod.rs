@@ -15,6 +15,7 @@ use crate::base::format::{Time, nanos};
 use crate::core::account::{Account, ServiceExport};
 use crate::core::events::Events;
 use crate::core::peers::{ClientInfo, ClientShared};
+use parser::compat::json_write;
 use sampling::HeaderMap;
 use serde::Serialize;
 use std::sync::{Arc, OnceLock, Weak};
@@ -168,7 +169,7 @@ impl Report {
     pub fn into_json(self, id: String) -> Vec<u8> {
         let event = Measurement { id, ..self.measurement };
         // Plain structures in memory always serialise.
-        crate::base::json::to_vec(&event).unwrap_or_default()
+        json_write::to_vec(&event).unwrap_or_default()
     }
 }
 
@@ -281,7 +282,7 @@ mod tests {
     fn a_failure_has_a_status_and_no_times() {
         let tracked = Tracked::new(None, false, HeaderMap::new());
         let (status, description) = Failure::Timeout.status();
-        let json = crate::base::json::to_vec(&tracked.measurement(status, description)).unwrap();
+        let json = json_write::to_vec(&tracked.measurement(status, description)).unwrap();
         let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
         assert_eq!(json["status"], 504);
         assert_eq!(json["description"], "Service Timeout");

@@ -6,6 +6,7 @@ use super::{Measurement, Report, Responder, Tracked, sampling::HeaderMap};
 use crate::core::peers::ClientShared;
 use cluster::links::gateways::replies::routed_reply;
 use parking_lot::Mutex;
+use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,7 +44,7 @@ impl SentMeasurement {
     pub fn into_json(mut self, id: String) -> Vec<u8> {
         self.m2.id = id;
         // Plain structures in memory always serialise.
-        crate::base::json::to_vec(&self).unwrap_or_default()
+        json_write::to_vec(&self).unwrap_or_default()
     }
 }
 

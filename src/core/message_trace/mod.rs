@@ -21,6 +21,7 @@ use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
 use events::{Detail, Event, Message, Request};
 use jetstream::{Storage, Storing};
+use parser::compat::json_write;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -331,7 +332,7 @@ impl Tracer {
         let message =
             Message { server: stamp, request: self.request, hops: self.hops, events: self.events };
         // Plain structures in memory always serialise.
-        let body = crate::base::json::to_vec(&message).unwrap_or_default();
+        let body = json_write::to_vec(&message).unwrap_or_default();
         let (header, body) = self.encoding.encode(body);
         Some(Trace { account: self.account, destination: self.destination, header, body })
     }

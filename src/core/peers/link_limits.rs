@@ -2,7 +2,7 @@
 
 use crate::base::logging::{Level, Logger};
 use crate::core::server::ServerCore;
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 use parser::line::link_control_line_limit;
 use parser::link::counted_size;
 use parser::link::encode::{CheckedLine, EncodeError, InterestLine, MAX_LINE_BYTES, MessageLine};
@@ -69,7 +69,7 @@ impl LinkLimits {
     #[cold]
     fn warn(&self, what: &str, account: &str, subject: &[u8], error: EncodeError) {
         let text = format!("{what} of account {account:?} not sent to another server: {error}");
-        let subject = quote(subject.get(..MAX_LOGGED_BYTES).unwrap_or(subject));
+        let subject = quote_bytes(subject.get(..MAX_LOGGED_BYTES).unwrap_or(subject));
         self.log.limited_by_key(
             Level::Warn,
             Instant::now(),

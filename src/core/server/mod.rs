@@ -31,6 +31,7 @@ use crate::core::events::Events;
 use crate::core::peers::{ClientShared, ClosedClients, Links};
 use ahash::RandomState;
 use eventloop::Token;
+use jetstream::util::random::Random;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -282,15 +283,8 @@ impl ServerCore {
 
     /// A random number below `n` (0 for 0): for spreading timers, not for secrets.
     pub fn random_below(&self, n: u64) -> u64 {
-        // splitmix64
-        let mut z = self
-            .random
-            .fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
-            .wrapping_add(0x9e37_79b9_7f4a_7c15);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^= z >> 31;
-        ((u128::from(z) * u128::from(n)) >> 64) as u64
+        let bits = Random::new(self.random.fetch_add(1, Ordering::Relaxed)).next();
+        ((u128::from(bits) * u128::from(n)) >> 64) as u64
     }
 
     /// Random letters and digits, not fit for secrets.

@@ -245,7 +245,7 @@ pub(super) fn start(
         .map_err(|error| StartError(error.to_string()))?;
     server.log.noticef(format_args!(
         "Took {} to start JetStream",
-        crate::base::format::GoDuration(began.elapsed())
+        parser::compat::duration::GoDuration(began.elapsed())
     ));
     Ok(handle)
 }

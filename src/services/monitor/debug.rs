@@ -1,9 +1,9 @@
 //! `/stacksz` and `/debug/vars`: a look at the process.
 
 use crate::base::config::cli::redact_arguments;
-use crate::base::json;
 use crate::base::process::allocator::Heap;
 use crate::base::process::usage::ProcessStat;
+use parser::compat::json_write;
 use serde::Serialize;
 use std::fmt::Write;
 use std::fs;
@@ -179,9 +179,9 @@ pub fn vars() -> Vec<u8> {
     // Plain structures in memory always serialise.
     let value = |json: serde_json::Result<Vec<u8>>| json.unwrap_or_default();
     let mut out = b"{\n\"cmdline\": ".to_vec();
-    out.extend(value(json::to_vec(&arguments)));
+    out.extend(value(json_write::to_vec(&arguments)));
     out.extend_from_slice(b",\n\"memstats\": ");
-    out.extend(value(json::to_vec(&memory)));
+    out.extend(value(json_write::to_vec(&memory)));
     out.extend_from_slice(b"\n}\n");
     out
 }

@@ -11,8 +11,8 @@ use super::{
     varz,
 };
 use crate::base::http::query::Query;
-use crate::base::json;
 use crate::services::server::ServerServices;
+use parser::compat::json_write;
 use parser::compat::quote::quoted;
 use serde::Serialize;
 use std::sync::Arc;
@@ -96,12 +96,12 @@ fn document(
         "/ipqueuesz" => {
             let all = parameters::bool(query, "all")?;
             let queues = queues::queues(server, all, query.get("queues"), false);
-            let body = json::to_vec_indented(&queues, "   ").unwrap_or_default();
+            let body = json_write::to_vec_indented(&queues, "   ").unwrap_or_default();
             Ok(Response::json(Status::Ok, body))
         }
         "/raftz" => Ok(match raftz::raftz(server, query.get("acc"), query.get("group")) {
             Some(groups) => {
-                let body = json::to_vec_indented(&groups, "   ").unwrap_or_default();
+                let body = json_write::to_vec_indented(&groups, "   ").unwrap_or_default();
                 Response::json(Status::Ok, body)
             }
             None => Response::error(Status::NotFound, "No Raft nodes registered"),
@@ -120,7 +120,7 @@ fn document(
 
 fn indented(document: &impl Serialize) -> Response {
     // Plain structures in memory always serialise.
-    Response::json(Status::Ok, json::to_vec_indented(document, "  ").unwrap_or_default())
+    Response::json(Status::Ok, json_write::to_vec_indented(document, "  ").unwrap_or_default())
 }
 
 fn jsz_options(query: &Query) -> Result<JszOptions, String> {
@@ -172,5 +172,5 @@ fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
     } else if !document.errors.is_empty() {
         server.log.warnf(format_args!("Healthcheck failed: {} errors", document.errors.len()));
     }
-    Ok(Response::json(status, json::to_vec(&document).unwrap_or_default()))
+    Ok(Response::json(status, json_write::to_vec(&document).unwrap_or_default()))
 }

@@ -1,12 +1,13 @@
 //! `/raftz`: this server's members of RAFT groups.
 
 use super::jetstream::running;
-use crate::base::format::{GoDuration, is_default};
+use crate::base::format::is_default;
 use crate::services::server::ServerServices;
 use cluster::raft::State;
 use cluster::shard::{GroupReport, PeerReport};
 use jetstream::types::StreamState;
 use jetstream::util::time::Timestamp;
+use parser::compat::duration::GoDuration;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

@@ -48,38 +48,20 @@ const TIMER_RESUME: u8 = 2;
 const TIMER_LINGER: u8 = 3;
 
 /// Why monitoring could not be started; the text is what the reference prints.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
     /// Both ports are configured.
+    #[error("Can't start monitoring: can't specify both HTTP ({0}) and HTTPs ({1}) ports")]
     BothPorts(i64, i64),
     /// HTTPS without a certificate.
+    #[error("Can't start monitoring: TLS cert and key required for HTTPS")]
     NoCertificate,
     /// The port could not be listened on.
+    #[error("Can't start monitoring: can't listen to the monitor port: {0}")]
     Listen(ListenError),
     /// The system refused a poll or a thread.
-    System(io::Error),
-}
-
-impl std::fmt::Display for MonitorError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Can't start monitoring: ")?;
-        match self {
-            MonitorError::BothPorts(http, https) => {
-                write!(f, "can't specify both HTTP ({http}) and HTTPs ({https}) ports")
-            }
-            MonitorError::NoCertificate => f.write_str("TLS cert and key required for HTTPS"),
-            MonitorError::Listen(e) => write!(f, "can't listen to the monitor port: {e}"),
-            MonitorError::System(e) => write!(f, "{e}"),
-        }
-    }
-}
-
-impl std::error::Error for MonitorError {}
-
-impl From<io::Error> for MonitorError {
-    fn from(e: io::Error) -> MonitorError {
-        MonitorError::System(e)
-    }
+    #[error("Can't start monitoring: {0}")]
+    System(#[from] io::Error),
 }
 
 /// A message to the monitoring thread.

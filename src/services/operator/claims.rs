@@ -300,10 +300,10 @@ impl ActivationCheck<'_> {
             self.log.errorf(format_args!(
                 "Invalid issuer account {} in activation claim (subject: {} - type: {}) for \
                  account {}",
-                quote(activation.issuer_account.as_bytes()),
-                quote(activation.subject.as_bytes()),
-                quote(activation.share.name().as_bytes()),
-                quote(exporter.name.as_bytes())
+                quote(&activation.issuer_account),
+                quote(&activation.subject),
+                quote(activation.share.name()),
+                quote(&exporter.name)
             ));
             return false;
         }

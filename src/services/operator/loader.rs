@@ -241,7 +241,8 @@ fn fetches(resolver: &Resolver, commands: &Arc<CommandQueue<Command>>) -> Option
     let (fetcher, commands) = (fetcher.clone(), commands.clone());
     Some(Fetches::new(
         move |account| fetcher.fetch(account),
-        move |account, fetched| commands.send(Command::Fetched(account, fetched)).is_ok(),
+        // Sending fails only at shutdown.
+        move |account, fetched| drop(commands.send(Command::Fetched(account, fetched))),
     ))
 }
 
@@ -447,7 +448,7 @@ impl AccountLoader {
 
     /// Removes an account's claims, which disconnects its users until new claims arrive.
     fn forget(&mut self, account: &Arc<Account>, why: &str) {
-        let name = quote(account.name.as_bytes());
+        let name = quote(&account.name);
         self.server.log.noticef(format_args!("Reloaded: deleting account [{why}]: {name}"));
         account.clear_trust();
         self.end_jetstream(account);

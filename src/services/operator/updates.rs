@@ -5,6 +5,7 @@ use crate::base::jwt::decode_account;
 use crate::base::logging::Logger;
 use crate::core::events::ServerInfo;
 use crate::core::server::ServerCore;
+use parser::compat::json_write;
 use serde::Serialize;
 
 /// The reply to a request about claims.
@@ -104,5 +105,5 @@ pub fn encode(server: ServerInfo, (account, text, result): &Outcome) -> Vec<u8> 
     let error = error.map(|description| Failure { account, code: 500, description });
     let data = error.is_none().then_some(Status { account, code: 200, message: text });
     // Serialising a plain structure into memory cannot fail.
-    crate::base::json::to_vec(&ClaimsResponse { server, data, error }).unwrap_or_default()
+    json_write::to_vec(&ClaimsResponse { server, data, error }).unwrap_or_default()
 }

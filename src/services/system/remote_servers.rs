@@ -8,6 +8,7 @@ use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::events::Events;
 use crate::core::internal::Received;
 use crate::core::latency::PartialLatencies;
+use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -197,7 +198,7 @@ impl SystemThread<'_> {
         let queue = data_encoding::BASE64.encode(queue.as_bytes());
         let question = SubscriberQuery { acc: &account.name, subject, queue: &queue };
         // Plain structures in memory always serialise.
-        let body = crate::base::json::to_vec(&question).unwrap_or_default();
+        let body = json_write::to_vec(&question).unwrap_or_default();
         let deadline = Instant::now() + COUNT_TIME;
         self.ask(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), b"", &body);
         self.others.counts.push(Count { inbox, reply: reply.to_vec(), found, left, deadline });

@@ -11,7 +11,6 @@ use super::user_info::UserInfo;
 use crate::base::closed::ClosedState;
 use crate::base::encoding::Encoding;
 use crate::base::identity::node_hash;
-use crate::base::json;
 use crate::base::process::errno::error_text;
 use crate::connections::worker::Message;
 use crate::core::delivery::Kind;
@@ -30,6 +29,7 @@ use crate::services::operator::updates;
 use crate::services::profile::runtime_profiles::Named;
 use crate::services::server::ServerServices;
 use data_encoding::BASE64;
+use parser::compat::json_write;
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -224,7 +224,7 @@ enum Outcome {
 
 fn data(document: &impl Serialize) -> Outcome {
     // Plain structures in memory always serialise.
-    Outcome::Data(json::to_vec(document).unwrap_or_default())
+    Outcome::Data(json_write::to_vec(document).unwrap_or_default())
 }
 
 fn result(result: Result<impl Serialize, String>) -> Outcome {
@@ -249,14 +249,14 @@ pub(super) fn envelope(
     error: Option<(u16, &str)>,
 ) -> Vec<u8> {
     let mut out = b"{\"server\":".to_vec();
-    out.extend(json::to_vec(server).unwrap_or_default());
+    out.extend(json_write::to_vec(server).unwrap_or_default());
     if let Some(data) = data {
         out.extend_from_slice(b",\"data\":");
         out.extend_from_slice(data);
     }
     if let Some((code, description)) = error {
         out.extend_from_slice(b",\"error\":");
-        out.extend(json::to_vec(&Failure { code, description }).unwrap_or_default());
+        out.extend(json_write::to_vec(&Failure { code, description }).unwrap_or_default());
     }
     out.push(b'}');
     out
@@ -580,7 +580,7 @@ pub(super) fn serve(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
             let info = request.server.info();
             let (name, host) = (info.server_name.clone(), info.host.clone());
             let id = Idz { name, host, id: info.server_id.clone() };
-            speaker.send(message.reply, &json::to_vec(&id).unwrap_or_default());
+            speaker.send(message.reply, &json_write::to_vec(&id).unwrap_or_default());
         }
         Service::DebugSubscribers => subscribers::serve_debug(speaker, message),
         Service::Profilez => serve_profile(speaker, &request),
@@ -660,7 +660,7 @@ fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
     {
         let event =
             ConnectionsEvent::new(speaker.next_id(), speaker.stamp(), AccountStat::of(&account));
-        speaker.send(message.reply, &json::to_vec(&event).unwrap_or_default());
+        speaker.send(message.reply, &json_write::to_vec(&event).unwrap_or_default());
     }
 }
 
@@ -729,7 +729,7 @@ pub(super) fn reply_with_profile(speaker: &mut SystemThread<'_>, done: &Profiled
 /// Builds the body of a `STATSZ` message.
 pub(super) fn stats_body(speaker: &mut SystemThread<'_>) -> Vec<u8> {
     let stamp = speaker.stamp();
-    json::to_vec(&StatszMessage::of(speaker.server(), stamp)).unwrap_or_default()
+    json_write::to_vec(&StatszMessage::of(speaker.server(), stamp)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use super::tracing;
 use super::{Command, Profiled, System};
 use crate::base::identity::node_hash;
 use crate::base::identity::nuid::Nuid;
-use crate::base::json;
 use crate::core::account::Account;
 use crate::core::delivery::{Kind, Origin};
 use crate::core::events::{Events, ServerInfo};
@@ -24,6 +23,7 @@ use crate::core::latency::{PartialLatency, Report};
 use crate::services::monitor::accstatz::AccountStat;
 use crate::services::profile::CpuProfile;
 use crate::services::server::ServerServices;
+use parser::compat::json_write;
 use serde::Serialize;
 use std::io;
 use std::sync::Arc;
@@ -105,7 +105,7 @@ impl SystemThread<'_> {
 
     fn event(&mut self, subject: &str, event: &impl Serialize) {
         // Plain structures in memory always serialise.
-        let body = json::to_vec(event).unwrap_or_default();
+        let body = json_write::to_vec(event).unwrap_or_default();
         self.send(subject.as_bytes(), &body);
     }
 
@@ -188,7 +188,7 @@ impl SystemThread<'_> {
             Command::AccountAuthError(ended, account) => {
                 let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
                 // Plain structures in memory always serialise.
-                let body = json::to_vec(&event).unwrap_or_default();
+                let body = json_write::to_vec(&event).unwrap_or_default();
                 let subject = ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes();
                 let origin = self.system.client().origin();
                 self.send_in(&account, &origin, subject, &body);

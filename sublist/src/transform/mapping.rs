@@ -2,7 +2,6 @@
 //! only.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use super::{
     MAX_RESULT_BYTES, SubjectTransform, TokenList, TransformError, transform_tokenize,
@@ -32,38 +31,23 @@ impl MapDestination {
 }
 
 /// Why a mapping was refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
     /// The source is no valid subject, or a destination is empty.
+    #[error("invalid subject")]
     InvalidSubject,
     /// The same destination is given twice.
+    #[error("duplicate entry for {0:?}")]
     DuplicateEntry(String),
     /// A weight is over 100.
+    #[error("individual weights need to be <= 100")]
     WeightTooLarge,
     /// The weights of one cluster sum up to more than 100.
+    #[error("total weight needs to be <= 100")]
     TotalWeightTooLarge,
     /// The transform to a destination cannot be made.
-    Transform(TransformError),
-}
-
-impl fmt::Display for MappingError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InvalidSubject => f.write_str("invalid subject"),
-            Self::DuplicateEntry(subject) => write!(f, "duplicate entry for {subject:?}"),
-            Self::WeightTooLarge => f.write_str("individual weights need to be <= 100"),
-            Self::TotalWeightTooLarge => f.write_str("total weight needs to be <= 100"),
-            Self::Transform(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for MappingError {}
-
-impl From<TransformError> for MappingError {
-    fn from(error: TransformError) -> Self {
-        Self::Transform(error)
-    }
+    #[error("{0}")]
+    Transform(#[from] TransformError),
 }
 
 /// The mapping of one source.

@@ -16,9 +16,9 @@ use crate::shard::assets::failures::Failures;
 use crate::shard::assets::local_id;
 use crate::shard::control::asset;
 use crate::shard::meta::membership::quorum_report;
-use jetstream::quote::quote;
 use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
 use jetstream::util::time::Timestamp;
+use parser::compat::quote::quote;
 use std::ops::Bound::{Included, Unbounded};
 
 /// A consumer that was created within this time need not run yet. Clients create consumers all the time, and each

@@ -111,7 +111,7 @@ fn sampling(frequency: &str) -> Result<u64, String> {
                 PosOverflow | NegOverflow => "value out of range",
                 _ => "invalid syntax",
             };
-            let quoted = parser::compat::quote::quote(digits.as_bytes());
+            let quoted = parser::compat::quote::quote(digits);
             Err(format!("strconv.Atoi: parsing {quoted}: {reason}"))
         }
     }

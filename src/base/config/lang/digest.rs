@@ -4,7 +4,7 @@
 //! JSON form is sorted by key and escapes `<`, `>` and `&`, as the reference's encoder does.
 
 use super::value::{Kind, Table, Value};
-use crate::base::config::text;
+use parser::compat::json_write;
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 
@@ -43,7 +43,7 @@ fn hash_value(hasher: &mut Sha256, value: &Value) {
         Kind::String(bytes) => hash_string(hasher, bytes),
         Kind::Bool(on) => hasher.update(on.to_string()),
         Kind::Integer(number) => hasher.update(number.to_string()),
-        Kind::Float(number) => hasher.update(text::json_float(*number)),
+        Kind::Float(number) => hasher.update(json_write::to_vec(number).unwrap_or_default()),
         Kind::Datetime(time) => hasher.update(format!("\"{time}\"")),
         Kind::Array(array) => {
             hasher.update(b"[");

@@ -13,13 +13,12 @@ mod lexer;
 pub mod parser;
 pub mod value;
 
-use std::fmt;
-
 pub use parser::{parse_file, parse_text};
 pub use value::{Kind, Position, Table, Value};
 
 /// Why a text is not a configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct LanguageError {
     text: String,
     line: Option<usize>,
@@ -47,11 +46,3 @@ impl LanguageError {
         self.hint.as_deref()
     }
 }
-
-impl fmt::Display for LanguageError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for LanguageError {}

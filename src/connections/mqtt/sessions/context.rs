@@ -2,6 +2,7 @@
 
 use super::{Effect, Failure, IdHash, Outcome, Request, Settings};
 use ahash::RandomState;
+use jetstream::util::random::Random;
 use std::collections::{HashMap, HashSet, VecDeque};
 
 /// The maximum number of requests in flight. JetStream drops requests that overflow its own queue.
@@ -69,7 +70,7 @@ pub(super) struct SessionContext {
     marked: HashSet<u64, RandomState>,
     sent: usize,
     last_id: u64,
-    random: u64,
+    random: Random,
 }
 
 impl SessionContext {
@@ -86,7 +87,7 @@ impl SessionContext {
             marked: HashSet::default(),
             sent: 0,
             last_id: 0,
-            random: seed,
+            random: Random::new(seed),
         }
     }
 
@@ -100,17 +101,7 @@ impl SessionContext {
 
     /// Generates a unique id in the format that other servers use.
     pub fn name(&mut self) -> String {
-        const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let mut digit = || {
-            // splitmix64
-            self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = self.random;
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            let at = usize::try_from((z ^ (z >> 31)) % 62).unwrap_or(0);
-            DIGITS.get(at).copied().map_or('0', char::from)
-        };
-        (0..22).map(|_| digit()).collect()
+        self.random.id()
     }
 
     /// Asks JetStream. The reply goes to the session's flow, or to the streams if there is none.

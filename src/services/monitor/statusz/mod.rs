@@ -22,9 +22,9 @@ pub use reports::extended_varz;
 
 use super::response::{self, Response};
 use crate::base::http::query::Query;
-use crate::base::json;
 use crate::services::server::ServerServices;
 use parking_lot::{Condvar, Mutex};
+use parser::compat::json_write;
 use selection::Selection;
 use serde::Serialize;
 use snapshot::Snapshot;
@@ -142,7 +142,7 @@ pub fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, 
         return Ok(Response::error(response::Status::ServiceUnavailable, text));
     };
     // A structure in memory always serialises.
-    let body = json::to_vec(&selection.document(&snapshot)?).unwrap_or_default();
+    let body = json_write::to_vec(&selection.document(&snapshot)?).unwrap_or_default();
     Ok(Response::json(response::Status::Ok, body))
 }
 

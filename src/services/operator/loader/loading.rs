@@ -260,7 +260,8 @@ impl AccountLoader {
             requested.interest.end();
         }
         let log = &self.server.log;
-        let line = format!("Account [{name}] fetch took {}", crate::base::format::GoDuration(took));
+        let line =
+            format!("Account [{name}] fetch took {}", parser::compat::duration::GoDuration(took));
         if took > SLOW_FETCH {
             log.warnf(format_args!("{line}"));
         } else {

@@ -9,6 +9,7 @@ use crate::core::internal::{Outgoing, Received};
 use crate::services::operator::updates::{
     self, ClaimsResponse, FAILED, Failure, Outcome, SUBJECTS, Status,
 };
+use parser::compat::json_write;
 use parser::compat::quote::quote;
 use serde::Serialize;
 use std::time::Instant;
@@ -201,7 +202,7 @@ impl AccountLoader {
             return Ok(());
         }
         self.update_from_resolver(account, then).map_err(|error| {
-            let account = quote(account.as_bytes());
+            let account = quote(account);
             self.server.log.errorf(format_args!(
                 "DirResolver - Update for account {account} resulted in error {error}"
             ));
@@ -223,7 +224,7 @@ impl AccountLoader {
 
     fn send_json(&mut self, subject: &[u8], value: &impl Serialize) {
         // Serialising a plain structure into memory cannot fail.
-        let json = crate::base::json::to_vec(value).unwrap_or_default();
+        let json = json_write::to_vec(value).unwrap_or_default();
         self.send(subject, b"", &json);
     }
 
@@ -240,7 +241,7 @@ impl AccountLoader {
         let Some(account) = account.filter(|_| !message.reply.is_empty()) else { return };
         let found = self.resolver.directory().and_then(|d| d.load(account, unix_now()));
         if found.is_none() {
-            let account = quote(account.as_bytes());
+            let account = quote(account);
             self.server.log.debugf(format_args!("DirResolver - Could not find account {account}"));
         }
         self.send(message.reply, b"", found.unwrap_or_default().as_bytes());

@@ -353,7 +353,7 @@ impl Directory {
     /// The text for the log.
     pub fn merge(&mut self, line: &str, now: i64) -> Result<Option<String>, String> {
         let Some((account, token)) = line.split_once('|').filter(|(_, t)| !t.contains('|')) else {
-            let line = quote(line.as_bytes());
+            let line = quote(line);
             return Err(format!("line in package didn't contain 2 entries: {line}"));
         };
         if !nkey::is_public(KeyType::Account, account) {

@@ -48,7 +48,7 @@ impl Fetcher {
             Ok(url) if url.user.is_some() => url.redacted().to_string(),
             _ => url.clone(),
         };
-        let quoted = quote(shown.as_bytes());
+        let quoted = quote(&shown);
         let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{quoted}>: {why}");
         let request = Request {
             method: "GET",

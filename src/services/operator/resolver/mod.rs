@@ -97,7 +97,7 @@ impl Resolver {
         }
         for (account, token) in tokens {
             if let Err(e) = crate::base::jwt::decode_account(token) {
-                let account = parser::compat::quote::quote(account.as_bytes());
+                let account = parser::compat::quote::quote(account);
                 return Err(format!("preload account error for {account}: {e}"));
             }
             // A directory keeps what is newer; that is no failure.

@@ -4,7 +4,7 @@ use super::*;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::OwnedMessage;
 use cluster::links::gateways::replies::routed_reply;
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 
 impl Leaf {
     pub(super) fn subscribe(&mut self, io: &mut Io<'_>, what: &Interest<'_>) {
@@ -138,7 +138,7 @@ impl Leaf {
             Err(refusal) => {
                 // The link stays: its server cannot know this rule, and has other clients too.
                 server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
-                let (quoted, text) = (quote(subject), &refusal.text);
+                let (quoted, text) = (quote_bytes(subject), &refusal.text);
                 let line = format_args!("Publish Violation - Subject {quoted}: {text}");
                 self.shared.error_about(subject, line);
                 let (header, body) = refusal.reply(in_use.link.headers);

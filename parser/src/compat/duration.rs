@@ -1,5 +1,8 @@
 //! Durations in the textual form clients and operators use: `1h30m`, `1.5s`, `250ms`.
 
+use std::fmt;
+use std::time::Duration;
+
 const UNITS: [(&[u8], u64); 8] = [
     (b"ns", 1),
     (b"us", 1_000),
@@ -12,54 +15,88 @@ const UNITS: [(&[u8], u64); 8] = [
 ];
 
 const SECOND: u64 = 1_000_000_000;
+/// That of the most negative duration.
+const MAX_MAGNITUDE: u64 = 1 << 63;
+
+/// Why a text is no duration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DurationError<'a> {
+    /// It is malformed, or beyond 64 bits of nanoseconds.
+    #[error("time: invalid duration {}", quote_ascii(.0))]
+    Invalid(&'a [u8]),
+    /// A number has no unit.
+    #[error("time: missing unit in duration {}", quote_ascii(.0))]
+    MissingUnit(&'a [u8]),
+    /// The unit, and the whole text.
+    #[error("time: unknown unit {} in duration {}", quote_ascii(.0), quote_ascii(.1))]
+    UnknownUnit(&'a [u8], &'a [u8]),
+}
+
+/// The quoting of these errors: every byte that is not plain ASCII becomes `\xNN`.
+fn quote_ascii(text: &[u8]) -> String {
+    let escaped = text.iter().map(|byte| match char::from(*byte) {
+        c @ ('"' | '\\') => format!("\\{c}"),
+        c @ ' '..='\x7f' => c.to_string(),
+        _ => format!("\\x{byte:02x}"),
+    });
+    format!("\"{}\"", escaped.collect::<String>())
+}
 
 /// Nanoseconds of a duration such as `-1h2.5s`: signed, one or more numbers each with a unit, or
-/// a bare `0`. `None` for anything else, and for what 64 bits cannot hold.
-pub fn parse(text: &[u8]) -> Option<i64> {
+/// a bare `0`.
+///
+/// # Errors
+/// For anything else, and for what 64 bits cannot hold.
+pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
+    let invalid = DurationError::Invalid(text);
     let (negative, mut rest) = match text {
         [b'-', rest @ ..] => (true, rest),
         [b'+', rest @ ..] => (false, rest),
         _ => (false, text),
     };
-    if rest == b"0" {
-        return Some(0);
-    }
-    if rest.is_empty() {
-        return None;
+    match rest {
+        b"0" => return Ok(0),
+        b"" => return Err(invalid),
+        _ => {}
     }
     let mut total = 0_u64;
     while !rest.is_empty() {
-        total = total.checked_add(take_component(&mut rest)?).filter(|sum| *sum <= 1 << 63)?;
+        let (whole, mut tail) = rest.split_at(digits(rest));
+        let mut fraction: &[u8] = b"";
+        if let [b'.', after @ ..] = tail {
+            (fraction, tail) = after.split_at(digits(after));
+        }
+        if whole.is_empty() && fraction.is_empty() {
+            return Err(invalid);
+        }
+        let whole = number(whole).ok_or(invalid)?;
+        let unit_len = tail.iter().position(|byte| *byte == b'.' || byte.is_ascii_digit());
+        let (unit, tail) = tail.split_at(unit_len.unwrap_or(tail.len()));
+        let scale = match UNITS.iter().find(|(name, _)| *name == unit) {
+            Some((_, scale)) => *scale,
+            None if unit.is_empty() => return Err(DurationError::MissingUnit(text)),
+            None => return Err(DurationError::UnknownUnit(unit, text)),
+        };
+        total = whole
+            .checked_mul(scale)
+            .and_then(|nanos| nanos.checked_add(fraction_of(scale, fraction))?.checked_add(total))
+            .filter(|sum| *sum <= MAX_MAGNITUDE)
+            .ok_or(invalid)?;
+        rest = tail;
     }
-    if negative { 0_i64.checked_sub_unsigned(total) } else { i64::try_from(total).ok() }
+    let signed = if negative { 0_i64.checked_sub_unsigned(total) } else { total.try_into().ok() };
+    signed.ok_or(invalid)
 }
 
-/// One number with its unit, in nanoseconds.
-fn take_component(rest: &mut &[u8]) -> Option<u64> {
-    let whole_len = digits(rest);
-    let (whole, mut tail) = rest.split_at(whole_len);
-    let mut fraction: &[u8] = b"";
-    if let [b'.', after @ ..] = tail {
-        (fraction, tail) = after.split_at(digits(after));
+/// `0.digits` times `scale`. In floating point, since the reference's rounding shows in the result.
+fn fraction_of(scale: u64, digits: &[u8]) -> u64 {
+    let (mut value, mut divisor) = (0, 1.0);
+    // Digits beyond the precision of 63 bits are dropped.
+    for digit in digits {
+        let Some(next) = push_digit(value, digit).filter(|n| *n < MAX_MAGNITUDE) else { break };
+        (value, divisor) = (next, divisor * 10.0);
     }
-    if whole.is_empty() && fraction.is_empty() {
-        return None;
-    }
-    let unit_len = tail.iter().position(|byte| *byte == b'.' || byte.is_ascii_digit());
-    let (unit, tail) = tail.split_at(unit_len.unwrap_or(tail.len()));
-    let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit)?;
-    let mut nanos = number(whole)?.checked_mul(*scale)?;
-    // The fraction in steps of a tenth: what is below a nanosecond is dropped.
-    let mut step = u128::from(*scale) << 32;
-    let mut part = 0_u128;
-    for digit in fraction {
-        step /= 10;
-        part += u128::from(digit - b'0') * step;
-    }
-    // Half a unit of the guard bits makes up for what the divisions lost.
-    nanos = nanos.checked_add(u64::try_from((part + (1 << 16)) >> 32).ok()?)?;
-    *rest = tail;
-    Some(nanos)
+    (value as f64 * (scale as f64 / divisor)) as u64
 }
 
 fn digits(bytes: &[u8]) -> usize {
@@ -67,9 +104,20 @@ fn digits(bytes: &[u8]) -> usize {
 }
 
 fn number(digits: &[u8]) -> Option<u64> {
-    digits
-        .iter()
-        .try_fold(0_u64, |value, digit| value.checked_mul(10)?.checked_add(u64::from(digit - b'0')))
+    digits.iter().try_fold(0, push_digit).filter(|value| *value <= MAX_MAGNITUDE)
+}
+
+fn push_digit(value: u64, digit: &u8) -> Option<u64> {
+    value.checked_mul(10)?.checked_add(u64::from(digit - b'0'))
+}
+
+/// Displays a duration as [`format()`] writes it; at most the 292 years of 63 bits.
+pub struct GoDuration(pub Duration);
+
+impl fmt::Display for GoDuration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format(i64::try_from(self.0.as_nanos()).unwrap_or(i64::MAX)))
+    }
 }
 
 /// The shortest text [`parse`] reads back, with hours, minutes and seconds: `1h0m0s`, `1.5s`,
@@ -144,7 +192,7 @@ mod tests {
             ("1e3s", None),
             ("99999999999h", None),
         ] {
-            assert_eq!(parse(text.as_bytes()), nanos, "{text:?}");
+            assert_eq!(parse(text.as_bytes()).ok(), nanos, "{text:?}");
         }
     }
 
@@ -171,7 +219,7 @@ mod tests {
         #[test]
         fn every_duration_reads_back(nanos in any::<i64>(), shift in 0_u32..63) {
             let nanos = nanos >> shift;
-            prop_assert_eq!(parse(format(nanos).as_bytes()), Some(nanos));
+            prop_assert_eq!(parse(format(nanos).as_bytes()).ok(), Some(nanos));
         }
 
         #[test]

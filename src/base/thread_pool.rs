@@ -1,0 +1,163 @@
+//! Threads for work that waits for the network. They start when nobody is free to take a job, and
+//! end when idle, so most servers never have one.
+
+use parking_lot::{Condvar, Mutex};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+/// A thread that had nothing to do for this long ends.
+const IDLE: Duration = Duration::from_secs(10);
+
+/// Which of the waiting jobs a free thread takes.
+#[derive(Clone, Copy, Debug)]
+pub enum Order {
+    /// The oldest. The caller bounds how many wait.
+    OldestFirst,
+    /// The newest. When more than so many wait, the oldest is given up.
+    NewestFirst(usize),
+}
+
+/// A pool that gives jobs of type `J` to one function. Dropping it stops it.
+pub struct ThreadPool<J>(Arc<Shared<J>>);
+
+struct Shared<J> {
+    name: &'static str,
+    max_threads: usize,
+    order: Order,
+    work: Box<dyn Fn(J) + Send + Sync>,
+    state: Mutex<State<J>>,
+    changed: Condvar,
+}
+
+struct State<J> {
+    jobs: VecDeque<J>,
+    threads: usize,
+    idle: usize,
+    stopped: bool,
+}
+
+impl<J: Send + 'static> ThreadPool<J> {
+    /// A pool of up to `max_threads` threads called `name`, none of which runs yet.
+    pub fn new(
+        name: &'static str,
+        max_threads: usize,
+        order: Order,
+        work: impl Fn(J) + Send + Sync + 'static,
+    ) -> Self {
+        let state = State { jobs: VecDeque::new(), threads: 0, idle: 0, stopped: false };
+        let (work, state, changed) = (Box::new(work), Mutex::new(state), Condvar::new());
+        ThreadPool(Arc::new(Shared { name, max_threads, order, work, state, changed }))
+    }
+
+    /// Queues a job, or drops it after a stop. Returns the job that was given up for it, if any.
+    ///
+    /// # Errors
+    /// No thread is running and the system cannot create one; the job is dropped.
+    pub fn submit(&self, job: J) -> io::Result<Option<J>> {
+        let mut state = self.0.state.lock();
+        if state.stopped {
+            return Ok(None);
+        }
+        if state.idle <= state.jobs.len() && state.threads < self.0.max_threads {
+            let shared = self.0.clone();
+            let thread = std::thread::Builder::new().name(shared.name.to_owned());
+            match thread.spawn(move || shared.run()) {
+                Ok(_) => state.threads += 1,
+                // The existing threads will get to it.
+                Err(_) if state.threads > 0 => {}
+                Err(error) => return Err(error),
+            }
+        }
+        state.jobs.push_back(job);
+        self.0.changed.notify_one();
+        let overflows = matches!(self.0.order, Order::NewestFirst(max) if state.jobs.len() > max);
+        Ok(if overflows { state.jobs.pop_front() } else { None })
+    }
+}
+
+impl<J> ThreadPool<J> {
+    /// Drops the waiting jobs. The threads end after their current ones, and are not waited for.
+    pub fn stop(&self) {
+        let mut state = self.0.state.lock();
+        state.stopped = true;
+        state.jobs.clear();
+        self.0.changed.notify_all();
+    }
+}
+
+impl<J> Drop for ThreadPool<J> {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl<J> fmt::Debug for ThreadPool<J> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ThreadPool({})", self.0.name)
+    }
+}
+
+impl<J> Shared<J> {
+    fn run(&self) {
+        while let Some(job) = self.next() {
+            (self.work)(job);
+        }
+    }
+
+    /// The next job. A thread that gets none is counted off under the same lock, so that
+    /// [`ThreadPool::submit`] never relies on one that is leaving.
+    fn next(&self) -> Option<J> {
+        let mut state = self.state.lock();
+        let mut timed_out = false;
+        while state.jobs.is_empty() {
+            if state.stopped || timed_out {
+                state.threads -= 1;
+                return None;
+            }
+            state.idle += 1;
+            timed_out = self.changed.wait_for(&mut state, IDLE).timed_out();
+            state.idle -= 1;
+        }
+        match self.order {
+            Order::OldestFirst => state.jobs.pop_front(),
+            Order::NewestFirst(_) => state.jobs.pop_back(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc;
+
+    fn pool() -> ThreadPool<Box<dyn FnOnce() + Send>> {
+        ThreadPool::new("test", 2, Order::OldestFirst, |job: Box<dyn FnOnce() + Send>| job())
+    }
+
+    #[test]
+    fn jobs_that_wait_for_each_other_have_threads_of_their_own() {
+        let pool = pool();
+        let (sender, receiver) = mpsc::channel::<()>();
+        let (done, all_done) = mpsc::channel();
+        let ends = done.clone();
+        pool.submit(Box::new(move || ends.send(receiver.recv().is_ok()).unwrap())).unwrap();
+        pool.submit(Box::new(move || {
+            sender.send(()).unwrap();
+            done.send(true).unwrap();
+        }))
+        .unwrap();
+        assert_eq!(all_done.iter().take(2).collect::<Vec<_>>(), [true, true]);
+        pool.stop();
+    }
+
+    #[test]
+    fn nothing_is_done_after_the_end() {
+        let pool = pool();
+        pool.stop();
+        let (sender, receiver) = mpsc::channel();
+        pool.submit(Box::new(move || sender.send(()).unwrap())).unwrap();
+        assert!(receiver.recv().is_err());
+    }
+}
