@@ -1,14 +1,52 @@
-//! Builds a pprof profile: its string table, locations and functions.
+//! Writes a profile as the protocol buffer that pprof's `profile.proto` defines.
+//!
+//! The fields of a message may come in any order, so each is appended when it becomes known.
 
-use pprof::protos::{Function, Label, Line, Location, Profile, Sample, ValueType};
+use jetstream::util::varint::put_uvarint;
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+// The field numbers of `Profile`. Those of the inner messages count from 1.
+const SAMPLE_TYPE: u64 = 1;
+const SAMPLE: u64 = 2;
+const LOCATION: u64 = 4;
+const FUNCTION: u64 = 5;
+const STRING_TABLE: u64 = 6;
+const TIME_NANOS: u64 = 9;
+const DURATION_NANOS: u64 = 10;
+const PERIOD_TYPE: u64 = 11;
+const PERIOD: u64 = 12;
+const COMMENT: u64 = 13;
+
+/// An encoded message.
+#[derive(Default)]
+struct Message(Vec<u8>);
+
+impl Message {
+    /// A message whose first fields are these numbers.
+    fn new(numbers: &[u64]) -> Message {
+        let mut message = Message::default();
+        (1..).zip(numbers).for_each(|(field, number)| message.number(field, *number));
+        message
+    }
+
+    fn number(&mut self, field: u64, number: u64) {
+        put_uvarint(&mut self.0, field << 3);
+        put_uvarint(&mut self.0, number);
+    }
+
+    fn bytes(&mut self, field: u64, bytes: &[u8]) {
+        put_uvarint(&mut self.0, field << 3 | 2);
+        put_uvarint(&mut self.0, bytes.len() as u64);
+        self.0.extend_from_slice(bytes);
+    }
+}
+
 /// A profile under construction.
 pub struct ProfileBuilder {
-    profile: Profile,
-    texts: HashMap<String, i64>,
-    functions: HashMap<(i64, i64), u64>,
+    profile: Message,
+    texts: HashMap<String, u64>,
+    functions: HashMap<(u64, u64), u64>,
     /// The location ids of named pseudo-functions and of this program's instructions.
     locations: HashMap<Place, u64>,
 }
@@ -22,7 +60,7 @@ enum Place {
 impl Default for ProfileBuilder {
     fn default() -> ProfileBuilder {
         let mut builder = ProfileBuilder {
-            profile: Profile::default(),
+            profile: Message::default(),
             texts: HashMap::new(),
             functions: HashMap::new(),
             locations: HashMap::new(),
@@ -34,77 +72,75 @@ impl Default for ProfileBuilder {
 }
 
 impl ProfileBuilder {
-    fn index(&mut self, text: &str) -> i64 {
-        if let Some(known) = self.texts.get(text) {
-            return *known;
-        }
-        let at = i64::try_from(self.profile.string_table.len()).unwrap_or(0);
-        self.profile.string_table.push(text.to_owned());
-        self.texts.insert(text.to_owned(), at);
-        at
+    fn index(&mut self, text: &str) -> u64 {
+        let next = self.texts.len() as u64;
+        *self.texts.entry(text.to_owned()).or_insert_with(|| {
+            self.profile.bytes(STRING_TABLE, text.as_bytes());
+            next
+        })
+    }
+
+    fn pair(&mut self, first: &str, second: &str) -> Message {
+        Message::new(&[self.index(first), self.index(second)])
     }
 
     /// Adds a comment.
     pub fn comment(&mut self, text: &str) {
         let at = self.index(text);
-        self.profile.comment.push(at);
+        self.profile.number(COMMENT, at);
     }
 
     /// Declares the type and unit of each value of a sample.
     pub fn types(&mut self, types: &[(&str, &str)]) {
         for (ty, unit) in types {
-            let (ty, unit) = (self.index(ty), self.index(unit));
-            self.profile.sample_type.push(ValueType { ty, unit });
+            let value_type = self.pair(ty, unit);
+            self.profile.bytes(SAMPLE_TYPE, &value_type.0);
         }
     }
 
     /// Sets the sampling period with its type and unit.
-    pub fn period(&mut self, ty: &str, unit: &str, period: i64) {
-        let (ty, unit) = (self.index(ty), self.index(unit));
-        self.profile.period_type = Some(ValueType { ty, unit });
-        self.profile.period = period;
+    pub fn period(&mut self, ty: &str, unit: &str, period: u64) {
+        let value_type = self.pair(ty, unit);
+        self.profile.bytes(PERIOD_TYPE, &value_type.0);
+        self.profile.number(PERIOD, period);
     }
 
     /// Adds a sample with one value per type; `stack` lists names, innermost first.
     pub fn sample(&mut self, stack: &[&str], values: &[u64]) {
-        let location_id = stack.iter().map(|name| self.named(name)).collect();
-        let value = values.iter().map(|value| i64::try_from(*value).unwrap_or(i64::MAX)).collect();
-        self.profile.sample.push(Sample { location_id, value, ..Sample::default() });
+        let sample = sample(stack.iter().map(|name| self.named(name)), values);
+        self.profile.bytes(SAMPLE, &sample.0);
     }
 
     /// Adds a sample whose stack is instruction addresses, labelled with the thread's name.
-    pub fn sample_of_thread(&mut self, thread: &str, stack: &[usize], value: Vec<i64>) {
-        let location_id = stack.iter().map(|at| self.instruction(*at)).collect();
-        let (key, str) = (self.index("thread"), self.index(thread));
-        let label = vec![Label { key, str, ..Label::default() }];
-        self.profile.sample.push(Sample { location_id, value, label });
+    pub fn sample_of_thread(&mut self, thread: &str, stack: &[usize], values: &[u64]) {
+        let mut sample = sample(stack.iter().map(|at| self.instruction(*at)), values);
+        sample.bytes(3, &self.pair("thread", thread).0);
+        self.profile.bytes(SAMPLE, &sample.0);
     }
 
     fn function(&mut self, name: &str, file: &str) -> u64 {
-        let (name, filename) = (self.index(name), self.index(file));
-        let next = self.profile.function.len() as u64 + 1;
-        let id = *self.functions.entry((name, filename)).or_insert(next);
-        if id == next {
-            let function = Function { id, name, system_name: name, filename, start_line: 0 };
-            self.profile.function.push(function);
-        }
-        id
+        let (name, file) = (self.index(name), self.index(file));
+        let id = self.functions.len() as u64 + 1;
+        *self.functions.entry((name, file)).or_insert_with(|| {
+            self.profile.bytes(FUNCTION, &Message::new(&[id, name, name, file]).0);
+            id
+        })
     }
 
-    fn location(&mut self, place: Place, address: u64, line: Vec<Line>) -> u64 {
-        let id = self.profile.location.len() as u64 + 1;
-        self.profile.location.push(Location { id, address, line, ..Location::default() });
-        self.locations.insert(place, id);
-        id
+    /// `lines` are function ids with line numbers.
+    fn location(&mut self, place: Place, address: u64, lines: &[[u64; 2]]) -> u64 {
+        let id = self.locations.len() as u64 + 1;
+        *self.locations.entry(place).or_insert_with(|| {
+            let mut location = Message::new(&[id, 0, address]);
+            lines.iter().for_each(|line| location.bytes(4, &Message::new(line).0));
+            self.profile.bytes(LOCATION, &location.0);
+            id
+        })
     }
 
     fn named(&mut self, name: &str) -> u64 {
-        let function_id = self.function(name, "");
-        let place = Place::Function(function_id);
-        if let Some(known) = self.locations.get(&place) {
-            return *known;
-        }
-        self.location(place, 0, vec![Line { function_id, ..Line::default() }])
+        let function = self.function(name, "");
+        self.location(Place::Function(function), 0, &[[function, 0]])
     }
 
     fn instruction(&mut self, at: usize) -> u64 {
@@ -117,21 +153,28 @@ impl ProfileBuilder {
         backtrace::resolve(at as *mut _, |symbol| {
             let name = symbol.name().map_or_else(|| format!("{at:#x}"), |name| format!("{name:#}"));
             let file = symbol.filename().map(|file| file.display().to_string());
-            let function_id = self.function(&name, &file.unwrap_or_default());
-            lines.push(Line { function_id, line: symbol.lineno().unwrap_or(0).into() });
+            let function = self.function(&name, &file.unwrap_or_default());
+            lines.push([function, symbol.lineno().unwrap_or(0).into()]);
         });
         if lines.is_empty() {
-            let function_id = self.function(&format!("{at:#x}"), "");
-            lines.push(Line { function_id, line: 0 });
+            lines.push([self.function(&format!("{at:#x}"), ""), 0]);
         }
-        self.location(place, at as u64, lines)
+        self.location(place, at as u64, &lines)
     }
 
-    /// Returns the profile, with its start time and duration.
-    pub fn finish(mut self, begun: SystemTime, taken: Duration) -> Profile {
-        let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
-        self.profile.time_nanos = nanos(begun.duration_since(UNIX_EPOCH).unwrap_or_default());
-        self.profile.duration_nanos = nanos(taken);
+    /// Returns the encoded profile, with its start time and duration.
+    pub fn finish(mut self, begun: SystemTime, taken: Duration) -> Vec<u8> {
+        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(0);
         self.profile
+            .number(TIME_NANOS, nanos(begun.duration_since(UNIX_EPOCH).unwrap_or_default()));
+        self.profile.number(DURATION_NANOS, nanos(taken));
+        self.profile.0
     }
+}
+
+fn sample(locations: impl Iterator<Item = u64>, values: &[u64]) -> Message {
+    let mut sample = Message::default();
+    locations.for_each(|id| sample.number(1, id));
+    values.iter().for_each(|value| sample.number(2, *value));
+    sample
 }

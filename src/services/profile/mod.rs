@@ -12,7 +12,6 @@ pub mod service;
 use builder::ProfileBuilder;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use pprof::protos::Message as _;
 use sampler::{FREQUENCY, Sampler};
 use std::io::Write as _;
 use std::time::SystemTime;
@@ -37,7 +36,7 @@ impl CpuProfile {
     /// # Errors
     /// When it cannot be compressed.
     pub fn finish(self) -> Result<Vec<u8>, String> {
-        const NANOS: i64 = 1_000_000_000 / FREQUENCY;
+        const NANOS: u64 = 1_000_000_000 / FREQUENCY.unsigned_abs();
         let samples = self.sampler.finish();
         let taken = self.begun.elapsed().unwrap_or_default();
         let mut builder = ProfileBuilder::default();
@@ -47,8 +46,8 @@ impl CpuProfile {
             let name = std::fs::read_to_string(format!("/proc/self/task/{}/comm", stack.thread));
             // A thread that has ended is named by its id.
             let name = name.unwrap_or_else(|_| stack.thread.to_string());
-            let value = vec![count, count.saturating_mul(NANOS)];
-            builder.sample_of_thread(name.trim_end(), &stack.frames, value);
+            let values = [count, count.saturating_mul(NANOS)];
+            builder.sample_of_thread(name.trim_end(), &stack.frames, &values);
         }
         let profile = builder.finish(self.begun, taken);
         // Free the program's symbol table, which takes some hundred megabytes.
@@ -57,8 +56,8 @@ impl CpuProfile {
     }
 }
 
-fn compressed(profile: &pprof::protos::Profile) -> Result<Vec<u8>, String> {
+fn compressed(profile: &[u8]) -> Result<Vec<u8>, String> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let written = encoder.write_all(&profile.encode_to_vec());
+    let written = encoder.write_all(profile);
     written.and_then(|()| encoder.finish()).map_err(|e| e.to_string())
 }

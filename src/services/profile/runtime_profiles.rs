@@ -13,7 +13,6 @@ use super::builder::ProfileBuilder;
 use super::compressed;
 use crate::base::process::allocator::Heap;
 use crate::services::monitor::debug::{self, Thread};
-use pprof::protos::Profile;
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
@@ -111,7 +110,7 @@ impl Named {
         out.into_bytes()
     }
 
-    fn profile(self) -> Profile {
+    fn profile(self) -> Vec<u8> {
         let mut builder = ProfileBuilder::default();
         builder.comment(self.description());
         match self {
@@ -146,22 +145,39 @@ impl Named {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jetstream::util::varint::take_uvarint;
+
+    /// The numbers and the strings or messages in one field of a protocol buffer.
+    fn fields(mut message: &[u8], field: u64) -> (Vec<u64>, Vec<&[u8]>) {
+        let mut found = (Vec::new(), Vec::new());
+        while !message.is_empty() {
+            let [key, number] = [(); 2].map(|()| take_uvarint(&mut message).expect("a number"));
+            if key & 7 == 2 {
+                let bytes = message.split_off(..number as usize).expect("the whole field");
+                found.1.extend((key >> 3 == field).then_some(bytes));
+            } else if key == field << 3 {
+                found.0.push(number);
+            }
+        }
+        found
+    }
 
     #[test]
     fn every_profile_refers_to_what_is_in_it() {
         for named in Named::ALL {
             assert_eq!(Named::parse(named.name()), Some(named));
             let profile = named.profile();
-            let text =
-                |at: i64| profile.string_table[usize::try_from(at).expect("an index")].clone();
-            assert_eq!(profile.string_table[0], "");
-            assert_eq!(text(profile.comment[0]), named.description());
-            for sample in &profile.sample {
-                assert_eq!(sample.value.len(), profile.sample_type.len(), "{named:?}");
-                for id in &sample.location_id {
-                    let location = profile.location.iter().find(|l| l.id == *id);
-                    let function = location.expect("a location").line[0].function_id;
-                    assert!(profile.function.iter().any(|f| f.id == function));
+            let texts = fields(&profile, 6).1;
+            assert_eq!(texts[0], b"");
+            assert_eq!(texts[fields(&profile, 13).0[0] as usize], named.description().as_bytes());
+            let with_id = |field, id: u64| {
+                fields(&profile, field).1.into_iter().find(|found| fields(found, 1).0 == [id])
+            };
+            for sample in fields(&profile, 2).1 {
+                assert_eq!(fields(sample, 2).0.len(), fields(&profile, 1).1.len(), "{named:?}");
+                for id in fields(sample, 1).0 {
+                    let line = fields(with_id(4, id).expect("a location"), 4).1[0];
+                    assert!(with_id(5, fields(line, 1).0[0]).is_some(), "a function");
                 }
             }
             assert!(!named.text().is_empty());
@@ -173,6 +189,6 @@ mod tests {
     #[test]
     fn the_threads_are_in_the_profile_of_threads() {
         // Other tests' threads come and go meanwhile.
-        assert!(!Named::ThreadCreate.profile().sample.is_empty());
+        assert!(!fields(&Named::ThreadCreate.profile(), 2).1.is_empty());
     }
 }

@@ -41,7 +41,7 @@ struct Record {
 }
 
 /// The number of samples of each stack.
-pub type Samples = BTreeMap<Stack, i64>;
+pub type Samples = BTreeMap<Stack, u64>;
 
 /// A thread and its frames, innermost first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
