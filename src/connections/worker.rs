@@ -525,9 +525,11 @@ impl Service for Worker {
                 connection.client().write_deadline(bytes, chunks, progress)
             }
             Connection::Opening(_) => DeadlineAction::Close,
-            Connection::Route(route) => route.write_deadline(bytes, chunks, progress),
-            Connection::Leaf(leaf) => leaf.write_deadline(bytes, chunks, progress),
-            Connection::Gateway(gateway) => gateway.write_deadline(bytes, chunks, progress),
+            Connection::Route(route) => route.link_state.write_deadline(bytes, chunks, progress),
+            Connection::Leaf(leaf) => leaf.link_state.write_deadline(bytes, chunks, progress),
+            Connection::Gateway(gateway) => {
+                gateway.link_state.write_deadline(bytes, chunks, progress)
+            }
         }
     }
 
@@ -549,9 +551,9 @@ impl Service for Worker {
             Connection::Mqtt(connection) => connection.client().recovered(recovery),
             Connection::Http(connection) => connection.client().recovered(recovery),
             Connection::Opening(_) => {}
-            Connection::Route(route) => route.recovered(recovery),
-            Connection::Leaf(leaf) => leaf.recovered(recovery),
-            Connection::Gateway(gateway) => gateway.recovered(recovery),
+            Connection::Route(route) => route.link_state.recovered(recovery),
+            Connection::Leaf(leaf) => leaf.link_state.recovered(recovery),
+            Connection::Gateway(gateway) => gateway.link_state.recovered(recovery),
         }
     }
 
@@ -635,7 +637,7 @@ impl Service for Worker {
             }
             Message::Notice(token, Notice::Close(reason)) => {
                 core.with(self, token, |_, conn, io| match conn {
-                    Connection::Leaf(leaf) => leaf.close(io, reason),
+                    Connection::Leaf(leaf) => leaf.link_state.close(io, reason),
                     client => client.with_client(io, |c, io| c.close(io, reason)),
                 });
             }
@@ -722,9 +724,15 @@ impl Service for Worker {
                 }
                 core.for_each(self, |_, conn, io| match conn {
                     Connection::Opening(_) => io.close(false),
-                    Connection::Route(route) => route.close(io, ClosedState::ServerShutdown),
-                    Connection::Leaf(leaf) => leaf.close(io, ClosedState::ServerShutdown),
-                    Connection::Gateway(gateway) => gateway.close(io, ClosedState::ServerShutdown),
+                    Connection::Route(route) => {
+                        route.link_state.close(io, ClosedState::ServerShutdown)
+                    }
+                    Connection::Leaf(leaf) => {
+                        leaf.link_state.close(io, ClosedState::ServerShutdown)
+                    }
+                    Connection::Gateway(gateway) => {
+                        gateway.link_state.close(io, ClosedState::ServerShutdown)
+                    }
                     client => {
                         client.with_client(io, |c, io| c.close(io, ClosedState::ServerShutdown));
                     }

@@ -1,9 +1,10 @@
 //! Connections to other servers. The engines in `cluster::links` make the protocol decisions; this module provides
 //! their sockets, threads and clocks.
 //!
-//! - [`route::manager`](mod@cluster): all routes of this server, and the thread that dials them;
+//! - [`route::manager`]: all routes of this server, and the thread that dials them;
 //! - [`route::connection`]: one route on its reactor;
 //! - [`state`]: code that all kinds of link share;
+//! - [`input`]: their read loop;
 //! - [`gateway::manager`]: all gateways of this server;
 //! - [`gateway::connection`]: one gateway connection on its reactor;
 //! - [`leafnode::manager`]: all leafnode connections of this server;
@@ -17,6 +18,7 @@
 
 pub mod dial;
 pub mod gateway;
+mod input;
 pub mod interest;
 pub mod leafnode;
 pub mod proxy;

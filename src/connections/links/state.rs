@@ -12,15 +12,17 @@ use crate::connections::server::ServerConnections;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::password::Check;
 use crate::core::delivery::{Fanout, Kind};
-use crate::core::peers::link::Link;
-use crate::core::peers::{LinkLog, compression};
+use crate::core::peers::filter::Filter;
+use crate::core::peers::link::{Link, Shown};
+use crate::core::peers::{LinkLimits, LinkLog, compression};
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, DeadlineAction, Io, Recovery};
 use parser::encode;
-use parser::link::ParseError;
+use parser::line::link_control_line_limit;
+use parser::link::{LinkKind, ParseError, Parser, Rules};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -106,6 +108,9 @@ pub struct LinkState {
     /// The other end of the socket.
     pub peer: SocketAddr,
     kind: Kind,
+    pub(super) parser: Parser,
+    /// What the peer may send at present.
+    pub rules: Rules,
     /// Its lines in the log.
     pub log: LinkLog,
     /// The host and port that were dialed, as the configuration or a peer names them.
@@ -165,13 +170,16 @@ impl LinkState {
         peer: SocketAddr,
         kind: Kind,
         (interval, max): (Duration, i64),
+        is_accepted: bool,
     ) -> LinkState {
         let id = server.next_cid();
-        let named = match kind {
-            Kind::Gateway => ConnectionKind::Gateway,
-            Kind::Leaf => ConnectionKind::Leaf,
-            _ => ConnectionKind::Router,
+        let (named, syntax) = match kind {
+            Kind::Gateway => (ConnectionKind::Gateway, LinkKind::Gateway),
+            Kind::Leaf => (ConnectionKind::Leaf, LinkKind::Leaf),
+            _ => (ConnectionKind::Router, LinkKind::Route),
         };
+        let line = u32::try_from(server.options().max_control_line).unwrap_or(0);
+        let rules = Rules::new(syntax, link_control_line_limit(line));
         let share = server.random_below(1000) as f64 / 1000.0;
         let max = u32::try_from(max).unwrap_or(0);
         LinkState {
@@ -181,6 +189,8 @@ impl LinkState {
             id,
             peer,
             kind,
+            parser: Parser::new(),
+            rules: Rules { connect_pending: is_accepted, ..rules },
             host: None,
             heart: Heartbeat::new(interval, max, share, Duration::ZERO),
             started: Instant::now(),
@@ -295,13 +305,6 @@ impl LinkState {
         }
     }
 
-    /// Closes a connection whose TLS handshake takes too long.
-    pub fn tls_overdue(&mut self, io: &mut Io<'_>) {
-        if self.secured.is_none() {
-            self.tls_failed(io, &Failure::timeout().text);
-        }
-    }
-
     /// Closes the connection if `tls` pins keys and the peer's key is not among them.
     pub fn check_pins(&mut self, io: &mut Io<'_>, tls: Option<Arc<LinkTls>>) {
         if tls.zip(self.secured.as_ref()).is_some_and(|(tls, state)| !tls.accepts_key(state)) {
@@ -315,6 +318,40 @@ impl LinkState {
     /// dialed one becomes stale like any peer that does not respond.
     pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
         io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.limiter.min(HANDSHAKE), login_time)));
+    }
+
+    /// Describes the connection to other threads, without anything that its kind negotiates.
+    pub fn new_link(&self, io: &Io<'_>, shown: Shown) -> Link {
+        Link {
+            log: self.log.clone(),
+            limits: LinkLimits::new(&self.server),
+            kind: self.kind,
+            id: self.id,
+            reactor: self.reactor,
+            egress: io.egress().clone(),
+            headers: false,
+            traces: false,
+            one_account: false,
+            takes_origins: false,
+            hub: false,
+            cluster: Box::default(),
+            reply_prefix: Box::default(),
+            filter: Filter::default(),
+            name_hash: String::new(),
+            peer: None,
+            responses: None,
+            shown,
+        }
+    }
+
+    /// Handles an expired timer that all kinds of link have.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_TLS if self.secured.is_none() => self.tls_failed(io, &Failure::timeout().text),
+            TIMER_PING if self.link.is_some() => self.beat(io),
+            _ => {}
+        }
     }
 
     /// Registers the link with the server and starts pinging.
@@ -509,8 +546,13 @@ impl LinkState {
         bytes: usize,
         chunks: usize,
         progress: bool,
-        configured: WriteTimeout,
     ) -> DeadlineAction {
+        let options = self.server.options();
+        let configured = match self.kind {
+            Kind::Gateway => options.gateway.write_timeout,
+            Kind::Leaf => options.leafnode.write_timeout,
+            _ => options.cluster.write_timeout,
+        };
         let state = if std::mem::replace(&mut self.is_slow, true) {
             "State"
         } else {

@@ -10,23 +10,20 @@ use crate::base::config::options::defaults::GATEWAY_MAX_PING_INTERVAL;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
-use crate::connections::links::interest::InterestSender;
-use crate::connections::links::interest::subscribed;
+use crate::connections::links::input::{self, LinkInput};
+use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
 use crate::connections::links::route::connection::{shown_subject, tail_of};
 use crate::connections::links::route::manager::TRACES_SINCE;
-use crate::connections::links::state::TIMER_TLS;
 use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
+    AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state,
 };
 use crate::connections::links::tls::certificate_decides;
 use crate::connections::links::traced::may_be_traced;
 use crate::connections::server::ServerConnections;
-use crate::core::account::TrafficBatch;
 use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::core::peers::LinkLimits;
-use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::Reason;
 use cluster::links::gateways::handshake::{validate_connect, validate_info};
@@ -36,11 +33,9 @@ use cluster::links::gateways::optimistic::Refusals;
 use cluster::links::gateways::replies::HASH_LENGTH;
 use data_encoding::BASE64;
 use eventloop::rustls::CommonState;
-use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
-use parser::encode;
-use parser::line::link_control_line_limit;
+use eventloop::{Cause, Input, Io, Taken};
 use parser::link::Interest;
-use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -63,11 +58,10 @@ const ANYTHING: Interest<'static> = Interest {
 
 /// The state machine of one inbound or outbound gateway connection.
 pub struct Gateway {
-    link_state: LinkState,
+    /// What all kinds of link share.
+    pub link_state: LinkState,
     gateways: Arc<Gateways>,
     dialed: Option<Box<DialedGateway>>,
-    parser: Parser,
-    rules: Rules,
     /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
     login: Login,
@@ -97,17 +91,17 @@ impl Gateway {
         let (interval, max) =
             options.link_pings(options.gateway.ping_interval, options.gateway.ping_max);
         let pings = (interval.min(GATEWAY_MAX_PING_INTERVAL), max);
-        let line = u32::try_from(options.max_control_line).unwrap_or(0);
-        let rules = Rules {
-            connect_pending: dialed.is_none(),
-            ..Rules::new(LinkKind::Gateway, link_control_line_limit(line))
-        };
         let mut gateway = Gateway {
-            link_state: LinkState::new(server, reactor, peer, Kind::Gateway, pings),
+            link_state: LinkState::new(
+                server,
+                reactor,
+                peer,
+                Kind::Gateway,
+                pings,
+                dialed.is_none(),
+            ),
             gateways,
             dialed,
-            parser: Parser::new(),
-            rules,
             connecting: None,
             login: Login::new(String::new()),
             name: String::new(),
@@ -194,34 +188,22 @@ impl Gateway {
 
     fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
         let link_state = &self.link_state;
+        let shown = Shown {
+            accepted: self.dialed.is_none(),
+            cluster: info.gateway.clone(),
+            tls: link_state.secured.clone(),
+            ..Shown::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
+        };
         Arc::new(Link {
-            log: link_state.log.clone(),
-            limits: LinkLimits::new(&link_state.server),
-            kind: Kind::Gateway,
-            id: link_state.id,
-            reactor: link_state.reactor,
-            egress: io.egress().clone(),
             headers: info.headers && link_state.server.info().headers,
             traces: info.proto >= TRACES_SINCE,
-            one_account: false,
-            takes_origins: false,
-            hub: false,
-            cluster: Box::default(),
-            filter: Filter::default(),
             name_hash: name_hash(&info.gateway, HASH_LENGTH),
-            peer: None,
-            responses: None,
             reply_prefix: if info.gateway_nrp {
                 self.gateways.reply_prefix[..].into()
             } else {
                 Box::default()
             },
-            shown: Shown {
-                accepted: self.dialed.is_none(),
-                cluster: info.gateway.clone(),
-                tls: link_state.secured.clone(),
-                ..Shown::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
-            },
+            ..link_state.new_link(io, shown)
         })
     }
 
@@ -403,7 +385,7 @@ impl Gateway {
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
-        self.rules.connect_pending = false;
+        self.link_state.rules.connect_pending = false;
         self.name = connect.gateway;
     }
 
@@ -473,58 +455,41 @@ impl Gateway {
         });
     }
 
-    /// Closes the connection; the first reason counts.
-    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
-        self.link_state.close(io, reason);
-    }
-
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
             TIMER_SEND_INTEREST => self.notify(io),
-            TIMER_TLS => self.link_state.tls_overdue(io),
-            TIMER_PING if self.link_state.link.is_some() => self.link_state.beat(io),
-            _ => {}
+            _ => self.link_state.timer(io, kind),
         }
     }
 
     /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        let bytes = input.bytes();
-        if self.link_state.reason.is_some() {
-            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
+        input::read(self, fanout, io, input).0
+    }
+
+    /// Cleans up after the connection has closed.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some((_, interest_sender)) = self.told.take() {
+            interest_sender.end();
+            self.gateways.with(|engine, _| engine.inbound(&self.name, false));
         }
-        self.link_state.on_message();
-        let (mut pos, mut more) = (0, false);
-        let mut received = TrafficBatch::default();
-        let traces = self.link_state.log.traces();
-        fanout.trace = traces;
-        loop {
-            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
-            if traces && let Ok(Some(op)) = &parsed {
-                self.link_state.log.received(op);
-            }
-            match parsed {
-                Ok(Some(Op::Message(message))) => {
-                    self.message(fanout, io, input, &message, &mut received);
-                    if !io.within_budget() {
-                        more = true;
-                        break;
-                    }
-                }
-                Ok(Some(op)) => self.operation(io, op),
-                Ok(None) => break,
-                Err(error) => self.link_state.parse_failed(io, &error),
-            }
-            if io.is_closing() || self.login.waits() {
-                break;
-            }
+        io.hand_over_now();
+        self.link_state.ended(cause);
+        if let Some(dialed) = &self.dialed {
+            self.gateways.ended(&dialed.dial.name, self.link_state.id);
         }
-        self.interest.flush();
-        self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(fanout, &self.link_state);
-        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
+    }
+}
+
+impl LinkInput for Gateway {
+    fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic) {
+        (&mut self.link_state, &mut self.interest, &mut self.traffic)
+    }
+
+    fn waits(&self, _io: &Io<'_>) -> bool {
+        self.login.waits()
     }
 
     fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
@@ -542,10 +507,6 @@ impl Gateway {
                     });
                 }
             }
-            Op::Ping => {
-                io.hand_over_others();
-                self.link_state.send(io, encode::PONG);
-            }
             Op::Pong => self.link_state.pong(),
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
@@ -553,7 +514,7 @@ impl Gateway {
                 self.link_state.close(io, ClosedState::ParseError);
             }
             Op::Connect(json) => match PeerConnect::decode(json) {
-                Ok(connect) if self.rules.connect_pending => self.connect(io, connect),
+                Ok(connect) if self.link_state.rules.connect_pending => self.connect(io, connect),
                 Ok(_) => self.link_state.close(io, ClosedState::ProtocolViolation),
                 Err(e) => self.link_state.bad_json(io, &e),
             },
@@ -562,20 +523,18 @@ impl Gateway {
                 Ok(info) => self.accepted_info(io, &info),
                 Err(e) => self.link_state.bad_json(io, &e),
             },
-            Op::Ok | Op::Message(_) => {}
+            Op::Ok | Op::Ping | Op::Message(_) => {}
         }
     }
 
+    #[inline]
     fn message(
         &mut self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
         message: &link::Message<'_>,
-        received: &mut TrafficBatch,
     ) {
-        received.in_messages += 1;
-        received.in_bytes += message.payload.len() as i64;
         let server = &self.link_state.server;
         let Some(account) = self.interest.account(server, message.account) else {
             if self.told.is_some()
@@ -653,36 +612,6 @@ impl Gateway {
             );
         } else {
             fanout.deliver(io.stager, account, &origin, &message, &mut share);
-        }
-    }
-
-    /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(
-        &mut self,
-        bytes: usize,
-        chunks: usize,
-        progress: bool,
-    ) -> DeadlineAction {
-        let configured = self.link_state.server.options().gateway.write_timeout;
-        self.link_state.write_deadline(bytes, chunks, progress, configured)
-    }
-
-    /// Logs that a slow consumer has caught up.
-    pub fn recovered(&mut self, recovery: Recovery) {
-        self.link_state.recovered(recovery);
-    }
-
-    /// Cleans up after the connection has closed.
-    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
-        self.interest.forget_all();
-        if let Some((_, interest_sender)) = self.told.take() {
-            interest_sender.end();
-            self.gateways.with(|engine, _| engine.inbound(&self.name, false));
-        }
-        io.hand_over_now();
-        self.link_state.ended(cause);
-        if let Some(dialed) = &self.dialed {
-            self.gateways.ended(&dialed.dial.name, self.link_state.id);
         }
     }
 }

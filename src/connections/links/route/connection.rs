@@ -13,21 +13,19 @@ use crate::base::config::options::defaults::ROUTE_MAX_PING_INTERVAL;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::connections::links::gateway::manager::ReplyRoute;
-use crate::connections::links::interest::InterestSender;
-use crate::connections::links::interest::subscribed;
+use crate::connections::links::input::{self, LinkInput};
+use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
-use crate::connections::links::state::TIMER_TLS;
 use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
+    AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state,
 };
 use crate::connections::links::tls::certificate_decides;
 use crate::connections::links::traced::may_be_traced;
 use crate::connections::server::ServerConnections;
-use crate::core::account::{Account, TrafficBatch};
+use crate::core::account::Account;
 use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::core::peers::LinkLimits;
-use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::compression::Mode;
 use cluster::links::gateways::replies::{HASH_LENGTH, routed_reply};
@@ -36,10 +34,8 @@ use cluster::links::permissions::Permissions;
 use cluster::links::routes::{Command, Place, Registration};
 use cluster::links::{ConnectionId, Level as Importance};
 use eventloop::rustls::CommonState;
-use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
-use parser::encode;
-use parser::line::link_control_line_limit;
-use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use eventloop::{Cause, Input, Io, Taken};
+use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,11 +52,10 @@ struct Established {
 
 /// The state machine of one accepted or dialed route.
 pub struct Route {
-    link_state: LinkState,
+    /// What all kinds of link share.
+    pub link_state: LinkState,
     cluster: Arc<Cluster>,
     dialed: Option<Box<Dialed>>,
-    parser: Parser,
-    rules: Rules,
     interest: RemoteInterest,
     traffic: AccountTraffic,
     in_use: Option<Established>,
@@ -83,17 +78,17 @@ impl Route {
         let (interval, max) =
             options.link_pings(options.cluster.ping_interval, options.cluster.ping_max);
         let pings = (interval.min(ROUTE_MAX_PING_INTERVAL), max);
-        let line = u32::try_from(options.max_control_line).unwrap_or(0);
-        let rules = Rules {
-            connect_pending: dialed.is_none(),
-            ..Rules::new(LinkKind::Route, link_control_line_limit(line))
-        };
         let mut route = Route {
-            link_state: LinkState::new(server, reactor, peer, Kind::Router, pings),
+            link_state: LinkState::new(
+                server,
+                reactor,
+                peer,
+                Kind::Router,
+                pings,
+                dialed.is_none(),
+            ),
             cluster,
             dialed,
-            parser: Parser::new(),
-            rules,
             interest: RemoteInterest::default(),
             traffic: AccountTraffic::default(),
             in_use: None,
@@ -202,44 +197,33 @@ impl Route {
 
     fn register(&mut self, io: &mut Io<'_>, registration: Registration) {
         let permissions = self.cluster.settings().permissions();
-        self.rules.one_account = matches!(registration.place, Place::Account(_));
-        self.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
+        self.link_state.rules.one_account = matches!(registration.place, Place::Account(_));
+        self.link_state.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
         if !registration.takes_origins_at_the_end {
             self.interest.ignore_origins();
         }
         let link_state = &mut self.link_state;
+        let shown = Shown {
+            account: match &registration.place {
+                Place::Account(account) => account.clone(),
+                _ => String::new(),
+            },
+            tls: link_state.secured.clone(),
+            level: link_state.level.clone(),
+            uncompressed: registration.compression.name(),
+            ..Shown::new(
+                link_state.peer,
+                registration.server_id.clone(),
+                registration.server_name.clone(),
+            )
+        };
         let link = Arc::new(Link {
-            log: link_state.log.clone(),
-            limits: LinkLimits::new(&link_state.server),
-            kind: Kind::Router,
-            id: link_state.id,
-            reactor: link_state.reactor,
-            egress: io.egress().clone(),
             headers: registration.headers,
             traces: registration.protocol >= TRACES_SINCE,
-            one_account: self.rules.one_account,
+            one_account: link_state.rules.one_account,
             takes_origins: registration.takes_origins,
-            hub: false,
-            cluster: Box::default(),
-            reply_prefix: Box::default(),
-            filter: Filter::default(),
             name_hash: name_hash(&registration.server_id, HASH_LENGTH),
-            peer: None,
-            responses: None,
-            shown: Shown {
-                account: match &registration.place {
-                    Place::Account(account) => account.clone(),
-                    _ => String::new(),
-                },
-                tls: link_state.secured.clone(),
-                level: link_state.level.clone(),
-                uncompressed: registration.compression.name(),
-                ..Shown::new(
-                    link_state.peer,
-                    registration.server_id.clone(),
-                    registration.server_name.clone(),
-                )
-            },
+            ..link_state.new_link(io, shown)
         });
         link.filter.set(filter::Rules::Route(permissions.clone()));
         link_state.register(io, &link);
@@ -315,58 +299,81 @@ impl Route {
         });
     }
 
-    /// Closes the connection; the first reason counts.
-    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
-        self.link_state.close(io, reason);
-    }
-
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
             TIMER_SEND_INTEREST => self.notify(io),
-            TIMER_TLS => self.link_state.tls_overdue(io),
-            TIMER_PING if self.in_use.is_some() => self.link_state.beat(io),
-            _ => {}
+            _ => self.link_state.timer(io, kind),
         }
     }
 
     /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        let bytes = input.bytes();
-        if self.link_state.reason.is_some() {
-            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
+        input::read(self, fanout, io, input).0
+    }
+
+    fn pong(&mut self, io: &mut Io<'_>) {
+        self.link_state.pong();
+        let id = self.id();
+        self.cluster.with(&self.link_state.server, |routes, now| routes.pong(id, now));
+        self.run_commands(io);
+    }
+
+    fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
+        let options = self.link_state.server.options();
+        let cluster = &options.cluster;
+        let (user, password) = (&cluster.username, &cluster.password);
+        let (tls, secured) = (cluster.tls.as_ref(), self.link_state.secured.as_ref());
+        let by_certificate = certificate_decides(tls, secured, user, &options.routes);
+        let check = self.login.begin_simple(
+            (&connect.user, &connect.pass),
+            (user, password),
+            by_certificate,
+        );
+        let matches = self.link_state.finish_check(io, check);
+        self.connecting = Some(Box::new(connect));
+        if let Some(matches) = matches {
+            self.password_checked(io, matches);
         }
-        self.link_state.on_message();
-        let (mut pos, mut more) = (0, false);
-        let mut received = TrafficBatch::default();
-        let traces = self.link_state.log.traces();
-        fanout.trace = traces;
-        loop {
-            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
-            if traces && let Ok(Some(op)) = &parsed {
-                self.link_state.log.received(op);
-            }
-            match parsed {
-                Ok(Some(Op::Message(message))) => {
-                    self.message(fanout, io, input, &message, &mut received);
-                    if !io.within_budget() {
-                        more = true;
-                        break;
-                    }
-                }
-                Ok(Some(op)) => self.operation(io, op),
-                Ok(None) => break,
-                Err(error) => self.link_state.parse_failed(io, &error),
-            }
-            if io.is_closing() || self.login.waits() {
-                break;
-            }
+    }
+
+    /// Continues the handshake with the result of the credentials check.
+    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
+        let Some(connect) = self.connecting.take() else { return };
+        self.login.end_simple();
+        io.resume();
+        self.link_state.rules.connect_pending = false;
+        let id = self.id();
+        self.cluster.with(&self.link_state.server, |routes, now| {
+            routes.connect(id, &connect, matches, now)
+        });
+        self.run_commands(io);
+    }
+
+    /// Cleans up after the connection has closed.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some(in_use) = self.in_use.take() {
+            in_use.interest_sender.end();
         }
-        self.interest.flush();
-        self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(fanout, &self.link_state);
-        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
+        io.hand_over_now();
+        self.link_state.ended(cause);
+        self.cluster.closed(&self.link_state.server, self.id());
+        if let Some(dialed) = &self.dialed {
+            // The TLS handshake has failed, so the engine has not heard of this connection.
+            self.cluster
+                .with(&self.link_state.server, |routes, now| routes.dial_failed(&dialed.dial, now));
+        }
+    }
+}
+
+impl LinkInput for Route {
+    fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic) {
+        (&mut self.link_state, &mut self.interest, &mut self.traffic)
+    }
+
+    fn waits(&self, _io: &Io<'_>) -> bool {
+        self.login.waits()
     }
 
     fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
@@ -401,10 +408,6 @@ impl Route {
                     );
                 }
             }
-            Op::Ping => {
-                io.hand_over_others();
-                self.link_state.send(io, encode::PONG);
-            }
             Op::Pong => self.pong(io),
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
@@ -425,58 +428,22 @@ impl Route {
                 Err(e) => self.link_state.bad_json(io, &e),
             },
             // `A+` and `A-` apply only to gateways.
-            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
+            Op::Ok
+            | Op::Ping
+            | Op::Message(_)
+            | Op::AccountInterest(_)
+            | Op::NoAccountInterest(_) => {}
         }
     }
 
-    fn pong(&mut self, io: &mut Io<'_>) {
-        self.link_state.pong();
-        let id = self.id();
-        self.cluster.with(&self.link_state.server, |routes, now| routes.pong(id, now));
-        self.run_commands(io);
-    }
-
-    fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
-        let options = self.link_state.server.options();
-        let cluster = &options.cluster;
-        let (user, password) = (&cluster.username, &cluster.password);
-        let (tls, secured) = (cluster.tls.as_ref(), self.link_state.secured.as_ref());
-        let by_certificate = certificate_decides(tls, secured, user, &options.routes);
-        let check = self.login.begin_simple(
-            (&connect.user, &connect.pass),
-            (user, password),
-            by_certificate,
-        );
-        let matches = self.link_state.finish_check(io, check);
-        self.connecting = Some(Box::new(connect));
-        if let Some(matches) = matches {
-            self.password_checked(io, matches);
-        }
-    }
-
-    /// Continues the handshake with the result of the credentials check.
-    pub fn password_checked(&mut self, io: &mut Io<'_>, matches: bool) {
-        let Some(connect) = self.connecting.take() else { return };
-        self.login.end_simple();
-        io.resume();
-        self.rules.connect_pending = false;
-        let id = self.id();
-        self.cluster.with(&self.link_state.server, |routes, now| {
-            routes.connect(id, &connect, matches, now)
-        });
-        self.run_commands(io);
-    }
-
+    #[inline]
     fn message(
         &mut self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
         message: &link::Message<'_>,
-        received: &mut TrafficBatch,
     ) {
-        received.in_messages += 1;
-        received.in_bytes += message.payload.len() as i64;
         let Some(in_use) = &self.in_use else { return };
         self.interest.flush();
         let account = match &in_use.registration.place {
@@ -547,38 +514,6 @@ impl Route {
             );
         } else {
             fanout.deliver(io.stager, account, &origin, &message, &mut share);
-        }
-    }
-
-    /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(
-        &mut self,
-        bytes: usize,
-        chunks: usize,
-        progress: bool,
-    ) -> DeadlineAction {
-        let configured = self.link_state.server.options().cluster.write_timeout;
-        self.link_state.write_deadline(bytes, chunks, progress, configured)
-    }
-
-    /// Logs that a slow consumer has caught up.
-    pub fn recovered(&mut self, recovery: Recovery) {
-        self.link_state.recovered(recovery);
-    }
-
-    /// Cleans up after the connection has closed.
-    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
-        self.interest.forget_all();
-        if let Some(in_use) = self.in_use.take() {
-            in_use.interest_sender.end();
-        }
-        io.hand_over_now();
-        self.link_state.ended(cause);
-        self.cluster.closed(&self.link_state.server, self.id());
-        if let Some(dialed) = &self.dialed {
-            // The TLS handshake has failed, so the engine has not heard of this connection.
-            self.cluster
-                .with(&self.link_state.server, |routes, now| routes.dial_failed(&dialed.dial, now));
         }
     }
 }

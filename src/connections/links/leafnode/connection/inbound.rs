@@ -296,7 +296,7 @@ impl Leaf {
             remote_account: connect.remote_account.clone(),
             account,
         };
-        self.rules.connect_pending = false;
+        self.link_state.rules.connect_pending = false;
         if self.bind(io, bound, &connect.domain) {
             self.replace_others();
         }

@@ -50,17 +50,67 @@ impl Leaf {
         let account = in_use.account.name.as_bytes();
         self.interest.subscribe(&self.link_state.server, &in_use.link, account, &what);
     }
+}
 
-    pub(super) fn message(
+impl LinkInput for Leaf {
+    fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic) {
+        (&mut self.link_state, &mut self.interest, &mut self.traffic)
+    }
+
+    fn waits(&self, io: &Io<'_>) -> bool {
+        io.is_starting_tls() || self.checking.is_some() || self.login.waits()
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) => self.subscribe(io, &what),
+            Op::Unsubscribe(what) => {
+                let Some(in_use) = &self.in_use else {
+                    return self.link_state.close(io, ClosedState::ProtocolViolation);
+                };
+                let what = Interest { origin: &in_use.origin, ..what };
+                self.interest.unsubscribe(in_use.account.name.as_bytes(), &what);
+            }
+            Op::Pong => {
+                self.link_state.pong();
+                if let Some(link) = &self.link_state.link {
+                    self.shared.set_rtt(link.shown.round_trip());
+                }
+            }
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.link_state.log(Level::Error, format_args!("Leafnode Error {text}"));
+                if let Some(delay) = Delay::after(&text) {
+                    self.delay = Some(delay);
+                    self.link_state.close(io, ClosedState::ProtocolViolation);
+                }
+            }
+            Op::Connect(json) => match LeafConnect::decode(json) {
+                Ok(connect) => self.connect(io, connect),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) if self.dialed.is_some() => self.dialed_info(io, info),
+                Ok(info) => self.accepted_info(io, &info),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            // `A+` and `A-` apply only to gateways.
+            Op::Ok
+            | Op::Ping
+            | Op::Message(_)
+            | Op::AccountInterest(_)
+            | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    #[inline]
+    fn message(
         &mut self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
         message: &link::Message<'_>,
-        received: &mut TrafficBatch,
     ) {
-        received.in_messages += 1;
-        received.in_bytes += message.payload.len() as i64;
         let Some(in_use) = &self.in_use else { return };
         self.interest.flush();
         // The hub has already checked a routed reply under its original subject.

@@ -22,16 +22,16 @@ use crate::base::tls::TlsState;
 use crate::base::tls::peer::Candidate;
 use crate::connections::client::changes::{Verdict, validate};
 use crate::connections::client::login::limits_of;
-use crate::connections::links::interest::InterestSender;
-use crate::connections::links::interest::subscribed;
+use crate::connections::links::input::{self, LinkInput};
+use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
 use crate::connections::links::route::connection::{shown_subject, tail_of};
 use crate::connections::links::route::manager::{TRACES_SINCE, mode, thresholds};
+use crate::connections::links::state::HANDSHAKE;
 use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
-    login_time, millis,
+    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_SEND_INTEREST, closed_state, login_time,
+    millis,
 };
-use crate::connections::links::state::{HANDSHAKE, TIMER_TLS};
 use crate::connections::links::tls::LinkTls;
 use crate::connections::links::traced::may_be_traced;
 use crate::connections::server::HubEvent;
@@ -40,7 +40,7 @@ use crate::connections::websocket::close_code;
 use crate::connections::websocket::dial::{Dialing, Request};
 use crate::connections::websocket::frames::Framing;
 use crate::connections::worker;
-use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
+use crate::core::account::{Account, Mapped, Mappings};
 use crate::core::auth::callout::Outcome;
 use crate::core::auth::jwt_user::Fetched;
 use crate::core::auth::login::{Login, LoginTrigger, Step};
@@ -49,8 +49,7 @@ use crate::core::auth::permissions::Permissions;
 use crate::core::auth::{Denial, User, delivery_filter, verify_signature};
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::ClientShared;
-use crate::core::peers::LinkLimits;
-use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
@@ -61,12 +60,11 @@ use cluster::links::leafnodes::interest::LeafInterestEncoder;
 use cluster::links::leafnodes::rules;
 use data_encoding::BASE64URL_NOPAD;
 use eventloop::rustls::CommonState;
-use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Taken};
+use eventloop::{Cause, CloseReason, Input, Io, Taken};
 use parking_lot::Mutex;
 use parser::compat::json_read::SubjectLists;
 use parser::encode;
-use parser::line::link_control_line_limit;
-use parser::link::{self, Info, Interest, LeafConnect, LinkKind, Op, Parser, Rules};
+use parser::link::{self, Info, Interest, LeafConnect, Op};
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -142,12 +140,11 @@ struct Bound {
 
 /// The state machine of one accepted or dialed leafnode connection.
 pub struct Leaf {
-    link_state: LinkState,
+    /// What all kinds of link share.
+    pub link_state: LinkState,
     leafnodes: Arc<Leafnodes>,
     dialed: Option<Box<DialedLeaf>>,
     stage: Stage,
-    parser: Parser,
-    rules: Rules,
     /// The connection as a client, by which services identify the requester.
     shared: Arc<ClientShared>,
     login: Login,
@@ -251,21 +248,17 @@ impl Leaf {
             Some(Upgraded { deflates: true, .. }) => OverWebsocket::Deflated,
             _ => OverWebsocket::Plain,
         });
-        let line = u32::try_from(options.max_control_line).unwrap_or(0);
         let compresses = mode(&options.leafnode.compression, Mode::Auto).compresses()
             && dialed.is_none()
             && websocket != Some(OverWebsocket::Deflated);
-        let rules = Rules {
-            connect_pending: dialed.is_none(),
-            info_before_connect: compresses,
-            max_payload: i64::from(options.max_payload),
-            ..Rules::new(LinkKind::Leaf, link_control_line_limit(line))
-        };
-        let mut link_state = LinkState::new(server.clone(), reactor, peer, Kind::Leaf, pings);
+        let mut link_state =
+            LinkState::new(server.clone(), reactor, peer, Kind::Leaf, pings, dialed.is_none());
+        link_state.rules.info_before_connect = compresses;
+        link_state.rules.max_payload = i64::from(options.max_payload);
         link_state.host = dialed.as_ref().map(|dialed| dialed.endpoint.address.clone());
         if dialed.is_none() {
             // Room for the longest CONNECT, and for what the peer sends along with it.
-            link_state.input_budget.set(rules.max_control_line.saturating_mul(2));
+            link_state.input_budget.set(link_state.rules.max_control_line.saturating_mul(2));
         }
         let (kind, connected_by) = if is_websocket {
             link_state.is_over_websocket();
@@ -300,8 +293,6 @@ impl Leaf {
             leafnodes,
             dialed,
             stage: Stage::Securing,
-            parser: Parser::new(),
-            rules,
             shared: Arc::new(shared.connected_by(connected_by)),
             login: Login::new(nonce),
             connect: None,
@@ -539,37 +530,28 @@ impl Leaf {
         if let Some(names) = &hub_accounts {
             names.lock().insert(account.name.clone(), bound.remote_account.clone());
         }
+        let shown = Shown {
+            account: account.name.clone(),
+            remote_account: bound.remote_account,
+            hub_accounts: hub_accounts.filter(|_| server.is_system_account(&account)),
+            accepted: self.dialed.is_none(),
+            isolated: bound.isolated,
+            tls: self.link_state.secured.clone(),
+            level: self.link_state.level.clone(),
+            uncompressed: self.compression.1.unwrap_or(Mode::Off).name(),
+            ..Shown::new(self.link_state.peer, bound.server_id, bound.server_name)
+        };
         let link = Arc::new(Link {
-            log: self.link_state.log.clone(),
-            limits: LinkLimits::new(&self.link_state.server),
-            kind: Kind::Leaf,
-            id: self.link_state.id,
-            reactor: self.link_state.reactor,
-            egress: io.egress().clone(),
             headers: bound.headers,
             traces: bound.protocol >= TRACES_SINCE,
             one_account: true,
-            takes_origins: false,
             hub,
             cluster: bound.cluster.as_bytes().into(),
-            filter: Filter::default(),
-            name_hash: String::new(),
-            reply_prefix: Box::default(),
             peer: Some(self.shared.clone()),
             responses: bound
                 .responses
                 .map(|permissions| Mutex::new(delivery_filter::DeliveryFilter::new(permissions))),
-            shown: Shown {
-                account: account.name.clone(),
-                remote_account: bound.remote_account,
-                hub_accounts: hub_accounts.filter(|_| server.is_system_account(&account)),
-                accepted: self.dialed.is_none(),
-                isolated: bound.isolated,
-                tls: self.link_state.secured.clone(),
-                level: self.link_state.level.clone(),
-                uncompressed: self.compression.1.unwrap_or(Mode::Off).name(),
-                ..Shown::new(self.link_state.peer, bound.server_id, bound.server_name)
-            },
+            ..self.link_state.new_link(io, shown)
         });
         self.shared.update_details(|details| details.account.clone_from(&account.name));
         self.shared.set_takes_headers(bound.headers);
@@ -628,7 +610,7 @@ impl Leaf {
         in_use.checks_reads = restricted.is_some();
         self.shared.set_permissions(restricted, in_use.checks_reads);
         let own = max_payload(&self.link_state.server, account, &self.login);
-        self.rules.max_payload =
+        self.link_state.rules.max_payload =
             if in_use.link.is_dialed_hub() { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
         let services = account.service_imports();
         let services = services.iter().map(|service| service.subject().to_vec());
@@ -689,11 +671,6 @@ impl Leaf {
         });
     }
 
-    /// Closes the connection; the first reason counts.
-    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
-        self.link_state.close(io, reason);
-    }
-
     /// Sends the peer an error, then closes the connection.
     pub fn expel(&mut self, io: &mut Io<'_>, reason: ClosedState, text: &str) {
         self.link_state.refuse(io, text, reason);
@@ -702,8 +679,6 @@ impl Leaf {
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
-            TIMER_TLS => self.link_state.tls_overdue(io),
             TIMER_INFO if self.stage == Stage::AwaitsInfo && self.info.is_none() => {
                 let text = "Error reading remote leafnode's INFO: i/o timeout";
                 self.link_state.log(Level::Error, format_args!("{text}"));
@@ -715,121 +690,25 @@ impl Leaf {
                 self.link_state.refuse(io, "User Authentication Expired", reason);
             }
             TIMER_SEND_INTEREST => self.notify(io),
-            TIMER_PING if self.in_use.is_some() => self.link_state.beat(io),
-            _ => {}
+            _ => self.link_state.timer(io, kind),
         }
     }
 
     /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        let bytes = input.bytes();
-        let taken = |used| Taken { used, wanted: 1, more: false, secure: false };
-        if self.link_state.reason.is_some() {
-            return taken(bytes.len());
-        }
-        if self.stage == Stage::Securing {
+        if self.stage == Stage::Securing && self.link_state.reason.is_none() {
             // A peer that sends before our INFO is starting a TLS handshake.
             if let Some((tls, ..)) = self.acceptor_tls() {
                 self.link_state.start_tls(io, tls, None);
             }
-            return Taken { secure: true, ..taken(0) };
+            return Taken { used: 0, wanted: 1, more: false, secure: true };
         }
-        self.link_state.on_message();
-        let (mut pos, mut more) = (0, false);
-        let mut received = TrafficBatch::default();
-        let traces = self.link_state.log.traces();
-        fanout.trace = traces;
-        loop {
-            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
-            if traces && let Ok(Some(op)) = &parsed {
-                self.link_state.log.received(op);
-            }
-            match parsed {
-                Ok(Some(Op::Message(message))) => {
-                    self.message(fanout, io, input, &message, &mut received);
-                    if !io.within_budget() {
-                        more = true;
-                        break;
-                    }
-                }
-                Ok(Some(op)) => self.operation(io, op),
-                Ok(None) => break,
-                Err(error) => self.link_state.parse_failed(io, &error),
-            }
-            if io.is_closing()
-                || io.is_starting_tls()
-                || self.checking.is_some()
-                || self.login.waits()
-            {
-                break;
-            }
-        }
-        self.interest.flush();
-        self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(fanout, &self.link_state);
+        let (taken, received) = input::read(self, fanout, io, input);
         if received.in_messages > 0 {
             self.shared.in_messages.fetch_add(received.in_messages, Ordering::Relaxed);
             self.shared.in_bytes.fetch_add(received.in_bytes, Ordering::Relaxed);
         }
-        Taken { used: pos, wanted: self.parser.wanted(), more, secure: io.is_starting_tls() }
-    }
-
-    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
-        match op {
-            Op::Subscribe(what) => self.subscribe(io, &what),
-            Op::Unsubscribe(what) => {
-                let Some(in_use) = &self.in_use else {
-                    return self.link_state.close(io, ClosedState::ProtocolViolation);
-                };
-                let what = Interest { origin: &in_use.origin, ..what };
-                self.interest.unsubscribe(in_use.account.name.as_bytes(), &what);
-            }
-            Op::Ping => {
-                io.hand_over_others();
-                self.link_state.send(io, encode::PONG);
-            }
-            Op::Pong => {
-                self.link_state.pong();
-                if let Some(link) = &self.link_state.link {
-                    self.shared.set_rtt(link.shown.round_trip());
-                }
-            }
-            Op::Err(text) => {
-                let text = String::from_utf8_lossy(text);
-                self.link_state.log(Level::Error, format_args!("Leafnode Error {text}"));
-                if let Some(delay) = Delay::after(&text) {
-                    self.delay = Some(delay);
-                    self.link_state.close(io, ClosedState::ProtocolViolation);
-                }
-            }
-            Op::Connect(json) => match LeafConnect::decode(json) {
-                Ok(connect) => self.connect(io, connect),
-                Err(e) => self.link_state.bad_json(io, &e),
-            },
-            Op::Info(json) => match Info::decode(json) {
-                Ok(info) if self.dialed.is_some() => self.dialed_info(io, info),
-                Ok(info) => self.accepted_info(io, &info),
-                Err(e) => self.link_state.bad_json(io, &e),
-            },
-            // `A+` and `A-` apply only to gateways.
-            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
-        }
-    }
-
-    /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(
-        &mut self,
-        bytes: usize,
-        chunks: usize,
-        progress: bool,
-    ) -> DeadlineAction {
-        let configured = self.link_state.server.options().leafnode.write_timeout;
-        self.link_state.write_deadline(bytes, chunks, progress, configured)
-    }
-
-    /// Logs that a slow consumer has caught up.
-    pub fn recovered(&mut self, recovery: Recovery) {
-        self.link_state.recovered(recovery);
+        Taken { secure: io.is_starting_tls(), ..taken }
     }
 
     /// Cleans up after the connection has closed.
