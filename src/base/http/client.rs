@@ -4,6 +4,8 @@
 //! Redirections are followed within that deadline. Name and password in an address are sent to the
 //! host of that address only.
 
+use super::body::{Body, BodyError};
+use super::head::{Headers, head_len};
 use crate::base::config::url::Url;
 use crate::base::process::errno::error_text;
 use data_encoding::BASE64;
@@ -46,6 +48,33 @@ pub struct Response {
     pub reason: String,
     /// The body.
     pub body: Vec<u8>,
+    location: Option<String>,
+}
+
+/// Why there is no reply.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    /// The address cannot be parsed or used.
+    #[error("{0}")]
+    Address(String),
+    /// The caller does not allow this address.
+    #[error("address {0:?} is not secure")]
+    NotSecure(String),
+    /// Connecting, TLS, sending or receiving failed, or the time is over.
+    #[error("{}", io_text(.0))]
+    Io(#[from] io::Error),
+    /// The reply is not HTTP, or was cut off.
+    #[error("malformed HTTP response")]
+    Malformed,
+    /// The reply is longer than allowed, before or after decompression.
+    #[error("answer too long")]
+    TooLong,
+    /// The body cannot be decompressed.
+    #[error("gzip: {0}")]
+    Gzip(io::Error),
+    /// The redirections do not end.
+    #[error("stopped after {MAX_REDIRECTIONS} redirects")]
+    Redirections,
 }
 
 /// A stream whose reads and writes end at a deadline.
@@ -82,43 +111,37 @@ impl Write for Timed {
 /// Asks, and waits for the reply. `tls` is for addresses with `https`.
 ///
 /// # Errors
-/// The text of what went wrong.
-pub fn send(request: &Request<'_>, tls: Option<&Arc<ClientConfig>>) -> Result<Response, String> {
+/// When no whole reply comes; a status other than 200 is no error.
+pub fn send(request: &Request<'_>, tls: Option<&Arc<ClientConfig>>) -> Result<Response, HttpError> {
     send_only(request, tls, |_| true)
 }
 
 /// As [`send`], but only at addresses that `is_allowed` accepts, also after a redirection.
 ///
 /// # Errors
-/// The text of what went wrong.
+/// When no whole reply comes; a status other than 200 is no error.
 pub fn send_only(
     request: &Request<'_>,
     tls: Option<&Arc<ClientConfig>>,
     is_allowed: fn(&str) -> bool,
-) -> Result<Response, String> {
+) -> Result<Response, HttpError> {
     let deadline = Instant::now() + request.timeout;
     let mut address = request.url.to_owned();
     for _ in 0..=MAX_REDIRECTIONS {
         if !is_allowed(&address) {
-            return Err(format!("address {address:?} is not secure"));
+            return Err(HttpError::NotSecure(address));
         }
         let response = send_to(request, &address, deadline, tls)?;
-        let malformed = || "malformed HTTP response".to_owned();
-        let (mut response, compressed, location) = parse(&response).ok_or_else(malformed)?;
-        // Nobody reads what comes with a refusal.
-        if compressed && response.status == 200 && !response.body.is_empty() {
-            response.body = decompress(&response.body, request.max_response_bytes)?;
-        }
-        match location {
+        match &response.location {
             Some(location)
                 if request.method == "GET" && matches!(response.status, 301..=303 | 307 | 308) =>
             {
-                address = redirected(&address, &location);
+                address = redirected(&address, location);
             }
             _ => return Ok(response),
         }
     }
-    Err(format!("stopped after {MAX_REDIRECTIONS} redirects"))
+    Err(HttpError::Redirections)
 }
 
 /// The address that a reply from another one leads to.
@@ -138,7 +161,7 @@ fn redirected(from: &str, location: &str) -> String {
     }
 }
 
-fn failure(error: &io::Error) -> String {
+fn io_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => {
             "context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned()
@@ -152,22 +175,14 @@ fn send_to(
     address: &str,
     deadline: Instant,
     tls: Option<&Arc<ClientConfig>>,
-) -> Result<Vec<u8>, String> {
-    let url = Url::parse(address)?;
-    converse(request, address, &url, deadline, tls).map_err(|e| failure(&e))
-}
-
-fn converse(
-    request: &Request<'_>,
-    address: &str,
-    url: &Url,
-    deadline: Instant,
-    tls: Option<&Arc<ClientConfig>>,
-) -> io::Result<Vec<u8>> {
+) -> Result<Response, HttpError> {
+    let url = Url::parse(address).map_err(HttpError::Address)?;
     let tls = match url.scheme.as_str() {
         "http" => None,
         "https" => Some(tls.ok_or_else(|| io::Error::other("no root certificates for https"))?),
-        other => return Err(io::Error::other(format!("unsupported protocol scheme \"{other}\""))),
+        other => {
+            return Err(HttpError::Address(format!("unsupported protocol scheme \"{other}\"")));
+        }
     };
     let host = url.hostname();
     let port = match url.port() {
@@ -180,7 +195,7 @@ fn converse(
     for socket_address in (host, port).to_socket_addrs()? {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
+            return Err(HttpError::Io(io::ErrorKind::TimedOut.into()));
         }
         match TcpStream::connect_timeout(&socket_address, left) {
             Ok(stream) => {
@@ -190,7 +205,7 @@ fn converse(
             Err(e) => last = e,
         }
     }
-    let Some(stream) = connected else { return Err(last) };
+    let Some(stream) = connected else { return Err(last.into()) };
     let stream = Timed { stream, deadline };
     // The path as it was written: what is escaped in it stays so.
     let target = after_authority(address);
@@ -235,104 +250,134 @@ fn after_authority(url: &str) -> String {
 fn exchange(
     mut stream: impl Read + Write,
     request: &[u8],
-    max_response_bytes: usize,
-) -> io::Result<Vec<u8>> {
+    max_bytes: usize,
+) -> Result<Response, HttpError> {
     stream.write_all(request)?;
     stream.flush()?;
-    let mut response = Vec::new();
-    let mut chunk = [0; 16 * 1024];
-    loop {
-        match stream.read(&mut chunk) {
-            Ok(0) => return Ok(response),
-            Ok(n) => response.extend_from_slice(chunk.get(..n).unwrap_or_default()),
+    let mut input = Vec::new();
+    // Returns whether more may come.
+    let mut receive = |input: &mut Vec<u8>| {
+        let mut chunk = [0; 16 * 1024];
+        let len = match stream.read(&mut chunk) {
+            Ok(0) => return Ok(false),
+            Ok(len) => len,
             // Some servers end a TLS session by closing the connection.
-            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(response),
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) => return Err(e),
-        }
-        if response.len() > max_response_bytes {
-            return Err(io::Error::other("answer too long"));
-        }
-        if is_complete(&response) {
-            return Ok(response);
-        }
-    }
-}
-
-/// Whether all of the reply has come, as far as it tells its length, so that its end need not be
-/// waited for.
-fn is_complete(reply: &[u8]) -> bool {
-    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
-    let mut response = httparse::Response::new(&mut headers);
-    let Ok(httparse::Status::Complete(head)) = response.parse(reply) else { return false };
-    let body = reply.get(head..).unwrap_or_default();
-    if is_chunked(&response) {
-        return unchunk(body).is_some();
-    }
-    let length = header(&response, "content-length").and_then(|text| text.parse::<usize>().ok());
-    length.is_some_and(|length| body.len() >= length)
-}
-
-fn is_chunked(response: &httparse::Response<'_, '_>) -> bool {
-    let encoding = header(response, "transfer-encoding");
-    encoding.is_some_and(|encoding| encoding.eq_ignore_ascii_case("chunked"))
-}
-
-fn header<'a>(response: &httparse::Response<'_, 'a>, name: &str) -> Option<&'a str> {
-    let found = response.headers.iter().find(|h| h.name.eq_ignore_ascii_case(name))?;
-    std::str::from_utf8(found.value).ok().map(str::trim)
-}
-
-/// A reply, whether its body is compressed, and where it leads if it says so.
-fn parse(reply: &[u8]) -> Option<(Response, bool, Option<String>)> {
-    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
-    let mut response = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(head) = response.parse(reply).ok()? else { return None };
-    let status = response.code?;
-    let reason = response.reason.unwrap_or_default().to_owned();
-    let body = reply.get(head..).unwrap_or_default();
-    let body = if is_chunked(&response) {
-        unchunk(body)?
-    } else {
-        match header(&response, "content-length") {
-            Some(length) => body.get(..length.parse().ok()?)?.to_vec(),
-            None => body.to_vec(),
-        }
-    };
-    let location = header(&response, "location").map(str::to_owned);
-    let encoding = header(&response, "content-encoding");
-    let compressed = encoding.is_some_and(|encoding| encoding.eq_ignore_ascii_case("gzip"));
-    Some((Response { status, reason, body }, compressed, location))
-}
-
-fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, String> {
-    let mut whole = Vec::new();
-    let more_than_allowed = u64::try_from(max_bytes).unwrap_or(u64::MAX).saturating_add(1);
-    let mut decoder = MultiGzDecoder::new(body).take(more_than_allowed);
-    decoder.read_to_end(&mut whole).map_err(|e| format!("gzip: {e}"))?;
-    if whole.len() > max_bytes { Err("answer too long".to_owned()) } else { Ok(whole) }
-}
-
-fn unchunk(mut body: &[u8]) -> Option<Vec<u8>> {
-    let mut whole = Vec::new();
-    loop {
-        let httparse::Status::Complete((start, size)) = httparse::parse_chunk_size(body).ok()?
-        else {
-            return None;
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => 0,
+            Err(e) => return Err(HttpError::Io(e)),
         };
-        let size = usize::try_from(size).ok()?;
-        if size == 0 {
-            return Some(whole);
-        }
-        let end = start.checked_add(size)?;
-        whole.extend_from_slice(body.get(start..end)?);
-        body = body.get(end.checked_add(2)?..)?;
+        input.extend_from_slice(chunk.get(..len).unwrap_or_default());
+        if input.len() > max_bytes { Err(HttpError::TooLong) } else { Ok(true) }
+    };
+    let mut searched = 0;
+    while head_len(&input, searched).is_none() {
+        searched = input.len();
+        receive(&mut input)?.then_some(()).ok_or(HttpError::Malformed)?;
     }
+    let (mut response, head) = parse_head(&input).ok_or(HttpError::Malformed)?;
+    let mut used = head.len;
+    match head.body {
+        None => {
+            while receive(&mut input)? {}
+            response.body = input.split_off(used);
+        }
+        Some(mut body) => loop {
+            let mut rest = input.get(used..).unwrap_or_default();
+            match body.read(&mut rest, &mut response.body, max_bytes as u64) {
+                Err(BodyError::TooLong) => return Err(HttpError::TooLong),
+                Err(BodyError::Malformed) => return Err(HttpError::Malformed),
+                // Trailer fields are not waited for.
+                Ok(false) if !matches!(body, Body::Trailer(_)) => used = input.len() - rest.len(),
+                Ok(_) => break,
+            }
+            receive(&mut input)?.then_some(()).ok_or(HttpError::Malformed)?;
+        },
+    }
+    // Nobody reads what comes with a refusal.
+    if head.is_compressed && response.status == 200 && !response.body.is_empty() {
+        response.body = decompress(&response.body, max_bytes)?;
+    }
+    Ok(response)
+}
+
+/// What the head of a reply says about its body.
+struct Head {
+    len: usize,
+    /// `None` if it ends with the connection.
+    body: Option<Body>,
+    is_compressed: bool,
+}
+
+fn parse_head(input: &[u8]) -> Option<(Response, Head)> {
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut parsed = httparse::Response::new(&mut headers);
+    let httparse::Status::Complete(len) = parsed.parse(input).ok()? else { return None };
+    let headers = Headers(parsed.headers);
+    let is = |name, word| headers.get(name).is_some_and(|value| value.eq_ignore_ascii_case(word));
+    let body = match headers.get("content-length") {
+        _ if is("transfer-encoding", "chunked") => Some(Body::ChunkSize),
+        Some(length) => Some(Body::Length(length.parse().ok()?)),
+        None => None,
+    };
+    let response = Response {
+        status: parsed.code?,
+        reason: parsed.reason.unwrap_or_default().to_owned(),
+        body: Vec::new(),
+        location: headers.get("location").map(str::to_owned),
+    };
+    Some((response, Head { len, body, is_compressed: is("content-encoding", "gzip") }))
+}
+
+fn decompress(body: &[u8], max_bytes: usize) -> Result<Vec<u8>, HttpError> {
+    let mut whole = Vec::new();
+    let mut decoder = MultiGzDecoder::new(body).take((max_bytes as u64).saturating_add(1));
+    decoder.read_to_end(&mut whole).map_err(HttpError::Gzip)?;
+    if whole.len() > max_bytes { Err(HttpError::TooLong) } else { Ok(whole) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A server that sends this byte by byte, and then closes the connection.
+    struct Trickle(&'static [u8]);
+
+    impl Read for Trickle {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.0.read(&mut buffer[..1])
+        }
+    }
+
+    impl Write for Trickle {
+        fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
+            Ok(buffer.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_reply_is_whole_and_within_the_limit_or_an_error() {
+        let (malformed, too_long) = (Err("malformed HTTP response"), Err("answer too long"));
+        for (rest, expected) in [
+            ("Content-Length: 2\r\n\r\nhigh", Ok("hi")),
+            ("\r\nuntil the end", Ok("until the end")),
+            ("Transfer-Encoding: chunked\r\n\r\n1\r\nh\r\n1;x\r\ni\r\n0\r\n", Ok("hi")),
+            ("Transfer-Encoding: chunked\r\n\r\n1\r\nh\r\n", malformed),
+            ("Content-Length: 3\r\n\r\nhi", malformed),
+            ("Content-Length: 2\r\n", malformed),
+            ("Content-Length: 81\r\n\r\n", too_long),
+            (&format!("\r\n{}", "x".repeat(62)), too_long),
+            (&format!("A: {}", "x".repeat(62)), too_long),
+        ] {
+            let reply = format!("HTTP/1.1 200 OK\r\n{rest}").leak();
+            let body = exchange(Trickle(reply.as_bytes()), b"", 80).map(|reply| reply.body);
+            let expected = expected.map(Vec::from).map_err(String::from);
+            assert_eq!(body.map_err(|e| e.to_string()), expected, "{rest:?}");
+        }
+    }
 
     #[test]
     fn redirections_lead_to_addresses_of_all_forms() {

@@ -1,4 +1,7 @@
-//! HTTP as the server speaks it outside its ports: a blocking client, and query strings.
+//! HTTP/1.1 (RFC 9112) as all parts of the server share it: heads, bodies, query strings, and a
+//! blocking client.
 
+pub mod body;
 pub mod client;
+pub mod head;
 pub mod query;

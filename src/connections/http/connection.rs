@@ -3,9 +3,10 @@
 //! The client may pause the connection, for a login or a rate limit. The reactor only comes back to a
 //! paused connection that has input left, so the last byte of a request stays in the input meanwhile.
 
-use super::request::{Action, Body, Credentials, Failure, Head};
+use super::request::{Action, Credentials, Failure, Head};
 use super::responder::{Awaited, Encoder, Responder};
 use crate::base::closed::ClosedState;
+use crate::base::http::body::Body;
 use crate::base::jwt::decode_user;
 use crate::connections::client::{Client, LoginState, TIMER_AUTH, TIMER_PING};
 use crate::connections::server::ServerConnections;

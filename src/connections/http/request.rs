@@ -4,6 +4,8 @@
 //! no subject, queue group or header can hold a blank or a line end that would begin another command.
 
 use crate::base::config::text::parse_duration;
+use crate::base::http::body::{Body, BodyError};
+use crate::base::http::head::Headers;
 use crate::base::http::query::{Query, percent_decode};
 use ::sublist::subject::{is_valid_publish_subject, is_valid_subject};
 use data_encoding::BASE64;
@@ -12,8 +14,6 @@ use std::time::Duration;
 /// The longest head; it has room for a large token.
 pub const MAX_HEAD_BYTES: usize = 48 * 1024;
 const MAX_HEADERS: usize = 100;
-/// The longest line that announces a chunk or is a trailer field.
-const MAX_CHUNK_LINE_BYTES: usize = 1024;
 /// Two of them fit into a control line of the default length.
 const MAX_SUBJECT_BYTES: usize = 1024;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,6 +34,15 @@ impl Failure {
     /// An error with that status.
     pub fn new(status: u16, text: impl Into<String>) -> Failure {
         Failure { status, text: text.into() }
+    }
+}
+
+impl From<BodyError> for Failure {
+    fn from(error: BodyError) -> Failure {
+        match error {
+            BodyError::TooLong => Failure::new(413, "Maximum Payload Violation"),
+            BodyError::Malformed => Failure::new(400, "malformed chunk"),
+        }
     }
 }
 
@@ -119,9 +128,9 @@ impl Head {
     }
 
     fn of(request: &httparse::Request<'_, '_>) -> Result<Head, Failure> {
-        let field = |name: &str| {
-            let mut named = request.headers.iter().filter(|f| f.name.eq_ignore_ascii_case(name));
-            match (named.next().map(|field| std::str::from_utf8(field.value)), named.next()) {
+        let field = |name: &'static str| {
+            let mut named = Headers(request.headers).raw(name);
+            match (named.next().map(std::str::from_utf8), named.next()) {
                 (None, _) => Ok(None),
                 (Some(Ok(value)), None) => Ok(Some(value.trim())),
                 _ => bad(&format!("invalid or repeated header {name}")),
@@ -161,7 +170,7 @@ impl Head {
             inbox_prefix,
             keep_alive: is_http11 && !closes,
             expects_continue: is_http11 && expects_continue,
-            body: Body::of(field("Content-Length")?, field("Transfer-Encoding")?)?,
+            body: body(field("Content-Length")?, field("Transfer-Encoding")?)?,
         })
     }
 }
@@ -248,79 +257,14 @@ fn canonical(name: &str) -> String {
     name.split('-').map(word).collect::<Vec<_>>().join("-")
 }
 
-/// What is still to come of a body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Body {
-    /// This many bytes.
-    Length(u64),
-    /// The line that announces a chunk.
-    ChunkSize,
-    /// This many bytes of a chunk, then its line end.
-    Chunk(u64),
-    /// Trailer fields, which are dropped, up to an empty line; holds how many more are allowed.
-    Trailer(u8),
-}
-
-impl Body {
-    fn of(length: Option<&str>, encoding: Option<&str>) -> Result<Body, Failure> {
-        match (length, encoding) {
-            (None, None) => Ok(Body::Length(0)),
-            (Some(digits), None) if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
-                digits.parse().map(Body::Length).or_else(|_| bad("invalid Content-Length"))
-            }
-            (None, Some(name)) if name.eq_ignore_ascii_case("chunked") => Ok(Body::ChunkSize),
-            // A proxy in front may have read such a request differently.
-            _ => bad("invalid Content-Length or Transfer-Encoding"),
+fn body(length: Option<&str>, encoding: Option<&str>) -> Result<Body, Failure> {
+    match (length, encoding) {
+        (None, None) => Ok(Body::Length(0)),
+        (Some(digits), None) if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
+            digits.parse().map(Body::Length).or_else(|_| bad("invalid Content-Length"))
         }
-    }
-
-    /// Moves the available body bytes from the front of `input` to `body`; returns whether the body is complete.
-    ///
-    /// # Errors
-    /// It is malformed, or announced to be longer than `max_bytes`.
-    pub fn read(
-        &mut self,
-        input: &mut &[u8],
-        body: &mut Vec<u8>,
-        max_bytes: u64,
-    ) -> Result<bool, Failure> {
-        loop {
-            if let Body::Length(left) | Body::Chunk(left) = self {
-                if left.saturating_add(body.len() as u64) > max_bytes {
-                    return Err(Failure::new(413, "Maximum Payload Violation"));
-                }
-                let count = usize::try_from(*left).unwrap_or(usize::MAX).min(input.len());
-                body.extend_from_slice(input.split_off(..count).unwrap_or_default());
-                *left -= count as u64;
-                if *left > 0 {
-                    return Ok(false);
-                }
-            }
-            if *self == Body::Length(0) {
-                return Ok(true);
-            }
-            let start = input.get(..MAX_CHUNK_LINE_BYTES).unwrap_or(input);
-            let Some(end) = memchr::memchr(b'\n', start) else {
-                return if start.len() < MAX_CHUNK_LINE_BYTES {
-                    Ok(false)
-                } else {
-                    bad("malformed chunk")
-                };
-            };
-            let line = input.split_off(..=end).unwrap_or_default();
-            *self = match (*self, line) {
-                (Body::Chunk(_), b"\r\n") => Body::ChunkSize,
-                (Body::Trailer(_), b"\r\n") => Body::Length(0),
-                (Body::Trailer(left @ 1..), [.., b'\r', b'\n']) => Body::Trailer(left - 1),
-                (Body::ChunkSize, [first, ..]) if first.is_ascii_hexdigit() => {
-                    match httparse::parse_chunk_size(line) {
-                        Ok(httparse::Status::Complete((_, 0))) => Body::Trailer(16),
-                        Ok(httparse::Status::Complete((_, size))) => Body::Chunk(size),
-                        _ => return bad("malformed chunk"),
-                    }
-                }
-                _ => return bad("malformed chunk"),
-            };
-        }
+        (None, Some(name)) if name.eq_ignore_ascii_case("chunked") => Ok(Body::ChunkSize),
+        // A proxy in front may have read such a request differently.
+        _ => bad("invalid Content-Length or Transfer-Encoding"),
     }
 }

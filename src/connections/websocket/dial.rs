@@ -5,6 +5,7 @@
 
 use super::frames::{Frames, Framing};
 use super::upgrade::accept_key;
+use crate::base::http::head::{Headers, head_len};
 use data_encoding::BASE64;
 use eventloop::{CloseReason, Decoded, Layer, Staged};
 use std::fmt::Write as _;
@@ -78,15 +79,12 @@ impl Dialing {
         if !matches!(parsed, Ok(httparse::Status::Complete(_))) || response.code != Some(101) {
             return Err(invalid().to_owned());
         }
-        let all = |name: &'static str| {
-            let named = response.headers.iter().filter(move |h| h.name.eq_ignore_ascii_case(name));
-            named.filter_map(|header| std::str::from_utf8(header.value).ok())
-        };
+        let all = |name| Headers(response.headers).all(name);
         let lists = |name: &'static str, word: &str| {
             let mut words = all(name).flat_map(|value| value.split([',', ';']));
             words.any(|found| found.trim().eq_ignore_ascii_case(word))
         };
-        let accepted = all("Sec-WebSocket-Accept").any(|value| value.trim() == self.accept);
+        let accepted = all("Sec-WebSocket-Accept").any(|value| value == self.accept);
         if !lists("Upgrade", "websocket") || !lists("Connection", "upgrade") || !accepted {
             return Err(invalid().to_owned());
         }
@@ -102,7 +100,7 @@ impl Dialing {
             );
         }
         let unmasked =
-            self.wanted.no_masking && all(super::upgrade::NO_MASKING).any(|v| v.trim() == "true");
+            self.wanted.no_masking && all(super::upgrade::NO_MASKING).any(|v| v == "true");
         Ok(Framing {
             masked: false,
             masks: !unmasked,
@@ -123,9 +121,7 @@ impl Layer for Dialing {
         if self.head.iter().zip(b"HTTP/").any(|(got, wanted)| got != wanted) {
             return Err("Error soliciting websocket connection: malformed HTTP response".into());
         }
-        let from = before.saturating_sub(3);
-        let end = memchr::memmem::find(self.head.get(from..).unwrap_or_default(), b"\r\n\r\n");
-        let Some(end) = end.map(|end| from + end + 4) else {
+        let Some(end) = head_len(&self.head, before) else {
             if self.head.len() > MAX_HEAD_BYTES {
                 return Err("Error soliciting websocket connection: the answer is too long".into());
             }

@@ -3,6 +3,7 @@
 
 use super::Port;
 use super::upgrade::{Protocol, Refusal, Upgrade};
+use crate::base::http::head::head_len;
 use crate::base::process::errno::connection_error;
 use crate::base::tls::TlsState;
 use crate::base::tls::failure::Failure;
@@ -144,7 +145,7 @@ impl PreConnect {
         match self.stage {
             Stage::Sniff => (Taken { used: pos, ..self.sniff(io, rest) }, None),
             Stage::Request(searched) => {
-                let Some(end) = head_end(rest, searched) else {
+                let Some(end) = head_len(rest, searched) else {
                     self.stage = Stage::Request(rest.len());
                     if rest.len() > MAX_HEAD_BYTES {
                         self.refuse(io, &Refusal::too_large());
@@ -274,13 +275,4 @@ impl PreConnect {
         }
         self.server.reactors.release(self.reactor);
     }
-}
-
-/// Returns the length of a complete request head, including its empty line. The first `searched` bytes are known
-/// not to contain the end.
-fn head_end(bytes: &[u8], searched: usize) -> Option<usize> {
-    const END: &[u8] = b"\r\n\r\n";
-    let from = searched.saturating_sub(END.len() - 1);
-    let at = memchr::memmem::find(bytes.get(from..)?, END)?;
-    Some(from + at + END.len())
 }

@@ -6,6 +6,7 @@ use super::frames::Framing;
 use super::origin::Origins;
 use crate::base::config::options::Options;
 use crate::base::config::options::websocket::WebsocketOptions;
+use crate::base::http::head::Headers;
 use crate::base::jwt::decode_user;
 use crate::core::auth::ConnectOptions;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -137,26 +138,6 @@ pub struct Rules {
 pub(super) fn accept_key(key: &str) -> String {
     let accept = digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_GUID}").as_bytes());
     BASE64.encode(accept.as_ref())
-}
-
-/// The headers of a request, looked up by name.
-struct Headers<'a>(&'a [httparse::Header<'a>]);
-
-impl<'a> Headers<'a> {
-    fn all(&self, name: &'static str) -> impl Iterator<Item = &'a str> {
-        let named = self.0.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
-        named.filter_map(|header| std::str::from_utf8(header.value).ok().map(str::trim))
-    }
-
-    fn get(&self, name: &'static str) -> Option<&'a str> {
-        self.all(name).next()
-    }
-
-    /// Whether a comma-separated header contains that word.
-    fn lists(&self, name: &'static str, word: &str) -> bool {
-        let words = self.all(name).flat_map(|value| value.split(','));
-        words.map(str::trim).any(|found| found.eq_ignore_ascii_case(word))
-    }
 }
 
 impl Rules {

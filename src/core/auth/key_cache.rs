@@ -158,7 +158,8 @@ fn get(source: &KeySource, url: &str) -> Result<Vec<u8>, String> {
         timeout: FETCH_TIMEOUT,
         max_response_bytes: MAX_DOCUMENT_BYTES,
     };
-    let response = http::client::send_only(&request, tls.as_ref(), is_secure_url)?;
+    let response = http::client::send_only(&request, tls.as_ref(), is_secure_url)
+        .map_err(|e| e.to_string())?;
     if response.status != 200 {
         return Err(format!("the provider answered with status {}", response.status));
     }

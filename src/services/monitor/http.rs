@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 use super::request::{Method, Request};
 use super::response::rejection;
+use crate::base::http::body::Body;
+use crate::base::http::head::{Headers, head_len};
 use crate::base::http::query::Query;
 
 /// Largest head: the reference's 1 MiB and the slack its reader allows.
@@ -42,21 +44,10 @@ pub enum Event {
 enum Phase {
     /// Waiting for a head to become complete.
     Head,
-    /// Skipping a body of known length, then handing out the request.
-    Body { request: Request, remaining: u64 },
-    /// Skipping a chunked body, then handing out the request.
-    Chunks { request: Request, chunk: Chunk, skipped: u64 },
+    /// Skipping a body, of which `room` more bytes are allowed, then handing out the request.
+    Body { request: Request, body: Body, room: u64 },
     /// Nothing further is read.
     Ended,
-}
-
-/// Where in a chunked body the input stands.
-#[derive(Clone, Copy)]
-enum Chunk {
-    Size,
-    Data(u64),
-    DataEnd,
-    Trailer,
 }
 
 /// The result of one parsing step.
@@ -69,14 +60,6 @@ enum Step {
     Deliver(Request),
     /// The connection ends with this.
     Reject(Vec<u8>),
-}
-
-impl Step {
-    /// Delivers a request as the last of its connection.
-    fn last(mut request: Request) -> Self {
-        request.keep_alive = false;
-        Step::Deliver(request)
-    }
 }
 
 /// The state of one connection.
@@ -127,10 +110,7 @@ impl HttpConnection {
             let step = match std::mem::replace(&mut self.phase, Phase::Ended) {
                 Phase::Ended => return None,
                 Phase::Head => self.step_head(),
-                Phase::Body { request, remaining } => self.step_body(request, remaining),
-                Phase::Chunks { request, chunk, skipped } => {
-                    self.step_chunks(request, chunk, skipped)
-                }
+                Phase::Body { request, body, room } => self.step_body(request, body, room),
             };
             match step {
                 Step::Resume(phase) => self.phase = phase,
@@ -163,7 +143,10 @@ impl HttpConnection {
             }
             self.first_line_checked = true;
         }
-        let Some(length) = self.find_head_end() else { return self.wait_for_head() };
+        let Some(length) = head_len(&self.inbox, self.searched) else {
+            self.searched = self.inbox.len();
+            return self.wait_for_head();
+        };
         if length > MAX_HEAD_BYTES {
             return Step::Reject(too_large());
         }
@@ -173,11 +156,8 @@ impl HttpConnection {
         self.first_line_checked = false;
         match parsed {
             Err(response) => Step::Reject(response),
-            Ok((request, Body::Length(remaining))) => {
-                Step::Resume(Phase::Body { request, remaining })
-            }
-            Ok((request, Body::Chunked)) => {
-                Step::Resume(Phase::Chunks { request, chunk: Chunk::Size, skipped: 0 })
+            Ok((request, body)) => {
+                Step::Resume(Phase::Body { request, body, room: MAX_SKIPPED_BODY_BYTES })
             }
         }
     }
@@ -190,91 +170,20 @@ impl HttpConnection {
         }
     }
 
-    /// The length of the head, blank line included; each byte is looked at once.
-    fn find_head_end(&mut self) -> Option<usize> {
-        // A terminator may straddle what was searched and what is new.
-        let mut at = self.searched.saturating_sub(2);
-        while let Some(found) = memchr::memchr(b'\n', self.inbox.get(at..)?) {
-            let newline = at + found;
-            match (self.inbox.get(newline + 1), self.inbox.get(newline + 2)) {
-                (Some(b'\n'), _) => return Some(newline + 2),
-                (Some(b'\r'), Some(b'\n')) => return Some(newline + 3),
-                _ => at = newline + 1,
+    fn step_body(&mut self, request: Request, mut body: Body, room: u64) -> Step {
+        let (mut rest, mut skipped) = (self.inbox.as_slice(), Vec::new());
+        let read = body.read(&mut rest, &mut skipped, room);
+        let used = self.inbox.len() - rest.len();
+        self.inbox.drain(..used);
+        match read {
+            Ok(true) => Step::Deliver(request),
+            // The framing of chunks counts too.
+            Ok(false) => {
+                Step::Wait(Phase::Body { request, body, room: room.saturating_sub(used as u64) })
             }
-        }
-        self.searched = self.inbox.len();
-        None
-    }
-
-    fn step_body(&mut self, request: Request, remaining: u64) -> Step {
-        if remaining > MAX_SKIPPED_BODY_BYTES {
-            return Step::last(request);
-        }
-        match self.skip(remaining) {
-            0 => Step::Deliver(request),
-            remaining => Step::Wait(Phase::Body { request, remaining }),
+            Err(_) => Step::Deliver(Request { keep_alive: false, ..request }),
         }
     }
-
-    /// Drops up to `count` bytes of the inbox and tells how many are still to come.
-    fn skip(&mut self, count: u64) -> u64 {
-        let available = usize::try_from(count).unwrap_or(usize::MAX).min(self.inbox.len());
-        self.inbox.drain(..available);
-        count.saturating_sub(available as u64)
-    }
-
-    /// Takes one step through a chunked body. Where the framing is broken the request is still
-    /// answered, but nothing behind it can be trusted.
-    fn step_chunks(&mut self, request: Request, chunk: Chunk, skipped: u64) -> Step {
-        if skipped > MAX_SKIPPED_BODY_BYTES {
-            return Step::last(request);
-        }
-        if let Chunk::Data(remaining) = chunk {
-            let left = self.skip(remaining);
-            let skipped = skipped.saturating_add(remaining.saturating_sub(left));
-            return if left == 0 {
-                Step::Resume(Phase::Chunks { request, chunk: Chunk::DataEnd, skipped })
-            } else {
-                Step::Wait(Phase::Chunks { request, chunk: Chunk::Data(left), skipped })
-            };
-        }
-        let Some(end) = memchr::memchr(b'\n', &self.inbox) else {
-            return if self.inbox.len() > MAX_CHUNK_LINE_BYTES {
-                Step::last(request)
-            } else {
-                Step::Wait(Phase::Chunks { request, chunk, skipped })
-            };
-        };
-        let line: Vec<u8> = self.inbox.drain(..=end).collect();
-        let line = line.trim_ascii();
-        let skipped = skipped.saturating_add(end as u64).saturating_add(1);
-        let chunk = match chunk {
-            Chunk::Size => match chunk_size(line) {
-                None => return Step::last(request),
-                Some(0) => Chunk::Trailer,
-                Some(size) => Chunk::Data(size),
-            },
-            Chunk::DataEnd if line.is_empty() => Chunk::Size,
-            Chunk::Trailer if line.is_empty() => return Step::Deliver(request),
-            Chunk::Trailer => Chunk::Trailer,
-            Chunk::DataEnd | Chunk::Data(_) => return Step::last(request),
-        };
-        Step::Resume(Phase::Chunks { request, chunk, skipped })
-    }
-}
-
-/// Longest line of a chunked body's framing.
-const MAX_CHUNK_LINE_BYTES: usize = 4096;
-
-fn chunk_size(line: &[u8]) -> Option<u64> {
-    let digits = line.split(|&b| b == b';').next()?.trim_ascii();
-    let text = std::str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?;
-    u64::from_str_radix(text, 16).ok()
-}
-
-enum Body {
-    Length(u64),
-    Chunked,
 }
 
 fn bad_request() -> Vec<u8> {
@@ -323,10 +232,8 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
     let (raw_path, path, raw_query) =
         Request::split_target(method, target).ok_or_else(bad_request)?;
     let is_http11 = parsed.version == Some(1);
-    let values = |name: &'static str| {
-        let of_name = parsed.headers.iter().filter(move |h| h.name.eq_ignore_ascii_case(name));
-        of_name.map(|header| header.value.trim_ascii())
-    };
+    let headers = Headers(parsed.headers);
+    let values = |name| headers.raw(name);
     let mut hosts = values("host");
     match (hosts.next(), hosts.next()) {
         (None, _) if is_http11 => {
@@ -339,10 +246,7 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
         (_, Some(_)) => return Err(bad_request()),
     }
     let body = body_of(values("transfer-encoding"), values("content-length"), is_http11)?;
-    let says = |word: &str| {
-        let mut tokens = values("connection").flat_map(|value| value.split(|&b| b == b','));
-        tokens.any(|token| token.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
-    };
+    let says = |word| headers.lists("connection", word);
     let keep_alive = !says("close") && (is_http11 || says("keep-alive"));
     // The peer waits for `100 Continue` before it sends a body, which this server does not want.
     let awaits_permission =
@@ -368,7 +272,7 @@ fn body_of<'a>(
     if is_http11 && let Some(encoding) = encodings.next() {
         let is_chunked = encoding.eq_ignore_ascii_case(b"chunked") && encodings.next().is_none();
         let refused = || rejection("501 Not Implemented", "Unsupported transfer encoding");
-        return if is_chunked { Ok(Body::Chunked) } else { Err(refused()) };
+        return if is_chunked { Ok(Body::ChunkSize) } else { Err(refused()) };
     }
     let mut length: Option<&[u8]> = None;
     for value in lengths {
