@@ -56,7 +56,7 @@ fn setup(subs: usize, queue: Option<&[u8]>) -> Setup {
         let to = Destination::Client(client.clone());
         let sub = Arc::new(Subscription::new(b"bench.subject", queue, b"1", to));
         client.remember(&sub);
-        server.global_account().sublist().insert(sub).expect("a valid subject");
+        server.core().global_account().sublist().insert(sub).expect("a valid subject");
     }
     Setup { server, subscribers, _peers: peers }
 }
@@ -84,7 +84,7 @@ fn deliver(setup: &Setup, fanout: &mut Fanout, stager: &mut Stager, payload_crlf
             tail: Some(&tail),
         };
         let mut share = || bytes::Bytes::copy_from_slice(payload_crlf);
-        fanout.deliver(stager, setup.server.global_account(), &origin, &message, &mut share);
+        fanout.deliver(stager, setup.server.core().global_account(), &origin, &message, &mut share);
     }
     stager.hand_over(0, None, |_, _| {});
     let mut taken = Staged::new();

@@ -25,8 +25,8 @@ fn hand_over(c: &mut Criterion) {
     let options = Arc::new(Options::with_defaults());
     let server = Server::new(options, Arc::new(Logger::new())).expect("a server");
     let inbox = Inbox::new();
-    let account = server.global_account();
-    let client = Client::new(&server, Kind::JetStream, account, &inbox);
+    let account = server.core().global_account();
+    let client = Client::new(server.core(), Kind::JetStream, account, &inbox);
     client.subscribe(b"bench.>", None, 1).expect("a valid subject");
     let origin = Origin::client(u64::MAX, true);
     let mut group = c.benchmark_group("hand_over");

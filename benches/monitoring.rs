@@ -59,14 +59,14 @@ impl Running {
     /// Adds clients that are listed like others but have no socket of their own: no process may open
     /// as many everywhere.
     fn crowd(&self, clients: usize) {
-        let like = self.server.clients().first().expect("a client").clone();
+        let like = self.server.core().clients().first().expect("a client").clone();
         for _ in 0..clients {
-            let cid = self.server.next_cid();
+            let cid = self.server.core().next_cid();
             let label = ConnectionLabel::new(ConnectionKind::Client, like.peer(), None, cid);
             let egress = like.egress.clone();
             let server = self.server.core().clone();
             let client = ClientShared::new(server, cid, like.peer(), egress, 0, label);
-            assert!(self.server.client_opened(&Arc::new(client)), "there is room");
+            assert!(self.server.core().client_opened(&Arc::new(client)), "there is room");
         }
     }
 
@@ -80,7 +80,7 @@ impl Running {
         options.apply_defaults();
         let server = Server::new(Arc::new(options), Arc::new(Logger::new())).expect("a server");
         server.start().expect("it starts");
-        let address = server.address().expect("it listens");
+        let address = server.core().address().expect("it listens");
         let _clients =
             (0..clients).map(|n| connect(address, &format!("SUB foo.{n} 1\r\n"))).collect();
         Running { server, _clients }
@@ -207,8 +207,8 @@ fn beside(
 
 fn delivered(c: &mut Criterion) {
     let running = Running::start(BYSTANDERS);
-    let monitoring = running.server.monitor_address().expect("monitoring");
-    let address = running.server.address().expect("it listens");
+    let monitoring = running.server.services().monitor_address().expect("monitoring");
+    let address = running.server.core().address().expect("it listens");
     let mut group = c.benchmark_group("delivered");
     group.throughput(Throughput::Elements(MESSAGES as u64)).sample_size(10);
     group.measurement_time(Duration::from_secs(30));
@@ -220,8 +220,8 @@ fn delivered(c: &mut Criterion) {
 fn crowd(c: &mut Criterion) {
     let running = Running::start(10);
     running.crowd(CROWD);
-    let monitoring = running.server.monitor_address().expect("monitoring");
-    let address = running.server.address().expect("it listens");
+    let monitoring = running.server.services().monitor_address().expect("monitoring");
+    let address = running.server.core().address().expect("it listens");
     let mut group = c.benchmark_group("crowd");
     group.sample_size(10);
     let whole = format!("/connz?limit={}", 2 * CROWD);
@@ -242,7 +242,7 @@ fn crowd(c: &mut Criterion) {
 fn subscriptions(c: &mut Criterion) {
     const SUBSCRIPTIONS: usize = 1_000_000;
     let running = Running::start(0);
-    let address = running.server.address().expect("it listens");
+    let address = running.server.core().address().expect("it listens");
     let mut client = TcpStream::connect(address).expect("a connection");
     let mut text = "CONNECT {\"verbose\":false}\r\n".to_owned();
     for n in 0..SUBSCRIPTIONS {
@@ -256,7 +256,7 @@ fn subscriptions(c: &mut Criterion) {
         line.clear();
         reader.read_line(&mut line).expect("an answer");
     }
-    let monitoring = running.server.monitor_address().expect("monitoring");
+    let monitoring = running.server.services().monitor_address().expect("monitoring");
     let mut stream = BufReader::new(TcpStream::connect(monitoring).expect("a connection"));
     let mut group = c.benchmark_group("subscriptions");
     group.sample_size(10);
@@ -271,7 +271,7 @@ fn subscriptions(c: &mut Criterion) {
 fn documents(c: &mut Criterion) {
     for clients in [10, 1_000] {
         let running = Running::start(clients);
-        let address = running.server.monitor_address().expect("monitoring");
+        let address = running.server.services().monitor_address().expect("monitoring");
         let mut group = c.benchmark_group("document");
         for path in ["/varz", "/connz?limit=1000", "/connz?limit=1000&subs=1", "/metrics"] {
             let mut stream = BufReader::new(TcpStream::connect(address).expect("a connection"));

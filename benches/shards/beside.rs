@@ -76,7 +76,7 @@ impl Bench<'_> {
         figures: &mut Figures,
         work: impl FnOnce() -> Fallible<T>,
     ) -> Fallible<T> {
-        let handle = self.server.jetstream().ok_or("JetStream does not run")?;
+        let handle = self.server.services().jetstream().ok_or("JetStream does not run")?;
         handle.take_longest_step();
         let (began, is_over) = (Instant::now(), AtomicBool::new(false));
         let (outcome, stalled, latencies) = std::thread::scope(|scope| {
@@ -264,7 +264,11 @@ impl Publisher {
 
 /// Removes the account of the large stream from JetStream.
 fn stop_account(server: &Server) -> Fallible<()> {
-    server.jetstream().ok_or("JetStream does not run")?.remove_account("BULK".to_owned());
+    server
+        .services()
+        .jetstream()
+        .ok_or("JetStream does not run")?
+        .remove_account("BULK".to_owned());
     set_accounts(server, Vec::new())
 }
 
@@ -283,6 +287,7 @@ fn start_account(server: &Server) -> Fallible<()> {
 fn set_accounts(server: &Server, accounts: Vec<AccountSpec>) -> Fallible<()> {
     let (done, is_done) = std::sync::mpsc::channel();
     server
+        .services()
         .jetstream()
         .ok_or("JetStream does not run")?
         .set_accounts(accounts, move || _ = done.send(()));
@@ -295,8 +300,8 @@ fn is_wanted(group: &str) -> bool {
 }
 
 fn scenarios(server: &Server, store: &Path, messages: usize, idle: Duration) -> Fallible<()> {
-    let shards = server.jetstream().ok_or("JetStream does not run")?.shard_count();
-    let account = |name| server.account(name).ok_or("no account");
+    let shards = server.services().jetstream().ok_or("JetStream does not run")?.shard_count();
+    let account = |name| server.core().account(name).ok_or("no account");
     let mut bench = Bench { server, probes: Vec::new() };
     for distance in 0..2 {
         let shard = (shard_of_stream("BULK", LARGE, shards) + distance) % shards;
@@ -572,7 +577,9 @@ fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<
     bulk.fill(count.next_multiple_of(BURST) * 10)?;
     let wanted =
         RequestedDetails { consumers: true, config: true, ..RequestedDetails::default() }.into();
-    bench.measure("crowd/jsz", || Ok(jsz(server, &JszOptions { leader_only: false, wanted })?))?;
+    bench.measure("crowd/jsz", || {
+        Ok(jsz(server.services(), &JszOptions { leader_only: false, wanted })?)
+    })?;
     for call in
         ["STREAM.NAMES", "STREAM.LIST", "CONSUMER.NAMES.LARGE", "CONSUMER.LIST.LARGE", "INFO"]
     {
@@ -593,7 +600,7 @@ fn crowds(bench: &mut Bench<'_>, mut bulk: Publisher, count: usize) -> Fallible<
     if info["state"]["consumer_count"] != count {
         return Err(info.to_string().into());
     }
-    let system = server.system_account().ok_or("no system account")?;
+    let system = server.core().system_account().ok_or("no system account")?;
     let mut operator = Publisher::new(server, system, "operator")?;
     let purge = ("$JS.API.ACCOUNT.PURGE.BULK".to_owned(), String::new());
     bench.measure("crowd/purge_account", || operator.request_all([purge].into_iter()))

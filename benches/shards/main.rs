@@ -39,7 +39,7 @@ struct Publisher {
 impl Publisher {
     fn new(server: &Server, account: &Arc<Account>, name: &str) -> Fallible<Publisher> {
         let inbox = Inbox::new();
-        let client = Client::new(server, Kind::JetStream, account, &inbox);
+        let client = Client::new(server.core(), Kind::JetStream, account, &inbox);
         client.subscribe(format!("_INBOX.{name}.*").as_bytes(), None, 1)?;
         let context = Context::new(server.core().clone(), inbox);
         Ok(Publisher { context, client, name: name.to_owned(), sent: 0, reply: Vec::new() })

@@ -74,8 +74,8 @@ impl Confined {
         affinity::confine(processors)?;
         let server = start(store.path(), "")?;
         affinity::confine(&before)?;
-        let shards = server.jetstream().ok_or("JetStream does not run")?.shard_count();
-        let account = server.global_account();
+        let shards = server.services().jetstream().ok_or("JetStream does not run")?.shard_count();
+        let account = server.core().global_account();
         let publisher = |stream: usize| {
             // Few streams could all hash to one shard; these take the shards in turn.
             let is_fit =

@@ -14,7 +14,6 @@ use crate::core::server::ServerCore;
 use eventloop::ListenerId;
 use parking_lot::RwLock;
 use parser::compat::json_write;
-use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 
@@ -116,14 +115,6 @@ pub struct ServerConnections {
     pub(crate) has_jetstream: OnceLock<HasJetStream>,
     /// Set by the services layer.
     pub(crate) on_hub_event: OnceLock<OnHubEvent>,
-}
-
-impl Deref for ServerConnections {
-    type Target = Arc<ServerCore>;
-
-    fn deref(&self) -> &Arc<ServerCore> {
-        &self.core
-    }
 }
 
 impl ServerConnections {
@@ -254,8 +245,8 @@ impl ServerConnections {
 
     /// Replaces or removes the TLS configuration for new handshakes; established sessions are not affected.
     pub fn replace_tls(&self, tls: Option<Arc<ServerTls>>) {
-        let allow_non_tls = self.settings().allow_non_tls;
-        self.change_info(|info| {
+        let allow_non_tls = self.core().settings().allow_non_tls;
+        self.core().change_info(|info| {
             info.tls_required = tls.is_some() && !allow_non_tls;
             info.tls_verify = tls.as_ref().is_some_and(|tls| tls.verify);
             info.tls_available = tls.is_some() && allow_non_tls;
@@ -267,7 +258,7 @@ impl ServerConnections {
     pub fn restart_ocsp_cache(&self) {
         let verifies = self.all_tls().iter().any(|tls| tls.verifies_status)
             || self.leafnodes().is_some_and(|leafnodes| leafnodes.tls().verifies_status());
-        self.ocsp.restart_cache(&self.options(), verifies);
+        self.ocsp.restart_cache(&self.core().options(), verifies);
     }
 
     /// Appends the INFO line for a client; `edit` changes what it says.
@@ -277,7 +268,7 @@ impl ServerConnections {
         client: &ClientShared,
         edit: &mut dyn FnMut(&mut Info),
     ) {
-        let mut info = Info::clone(&self.info());
+        let mut info = Info::clone(&self.core().info());
         info.client_id = client.cid;
         info.client_ip = client.peer().ip().to_canonical().to_string();
         if let Some(port) = self.websocket.as_ref().filter(|_| client.is_websocket()) {
@@ -291,7 +282,7 @@ impl ServerConnections {
         if client.kind == ConnectionType::InProcess {
             info.tls_available |= std::mem::take(&mut info.tls_required);
         }
-        if self.lifetime.is_lame_duck() {
+        if self.core().lifetime.is_lame_duck() {
             // List only the other servers, so that clients move there.
             info.connect_urls =
                 self.cluster().map(|c| c.peer_urls(client.is_websocket())).unwrap_or_default();
@@ -305,7 +296,9 @@ impl ServerConnections {
     /// The `connect_urls` for WebSocket clients; empty unless other servers have some.
     pub fn websocket_urls(&self) -> Vec<String> {
         let others = match self.cluster() {
-            Some(_) if !self.options().cluster.no_advertise => self.websocket_urls_of_others(),
+            Some(_) if !self.core().options().cluster.no_advertise => {
+                self.websocket_urls_of_others()
+            }
             _ => Vec::new(),
         };
         let own = self.websocket.as_ref().filter(|_| !others.is_empty());
@@ -326,7 +319,7 @@ impl ServerConnections {
     /// Arranges for links to be notified whenever accounts are added or removed.
     pub(crate) fn follow_accounts(self: &Arc<Self>) {
         let server = Arc::downgrade(self);
-        self.account_registry().on_change(Box::new(move || {
+        self.core().account_registry().on_change(Box::new(move || {
             if let Some(server) = server.upgrade()
                 && !server.accounts_reported.swap(true, Ordering::AcqRel)
             {
@@ -344,7 +337,7 @@ impl ServerConnections {
         // Each reactor drops its end when it is done. One that has stopped never takes the message.
         let look_again = std::time::Duration::from_millis(100);
         while all_done.recv_timeout(look_again) != Err(mpsc::RecvTimeoutError::Disconnected)
-            && !self.lifetime.is_shutting_down()
+            && !self.core().lifetime.is_shutting_down()
         {}
     }
 }

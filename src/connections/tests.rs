@@ -82,7 +82,12 @@ impl Rig {
 
     /// An internal client in the global account.
     fn internal_client(&self, inbox: &Arc<Inbox>) -> Arc<internal::Client> {
-        internal::Client::new(&self.server, Kind::JetStream, self.server.global_account(), inbox)
+        internal::Client::new(
+            self.server.core(),
+            Kind::JetStream,
+            self.server.core().global_account(),
+            inbox,
+        )
     }
 
     fn wait(&mut self, time: Duration) {
@@ -115,7 +120,7 @@ fn a_client_is_understood_byte_by_byte() {
     let output: String = script.chars().map(|byte| rig.ask(client, &byte.to_string())).collect();
     assert_eq!(output, "+OK\r\n+OK\r\n+OK\r\nMSG a.b 1 r 2\r\nok\r\nPONG\r\n");
     assert_eq!(rig.ask(client, "NONSENSE\r\n"), "-ERR 'Unknown Protocol Operation'\r\n");
-    assert!(!rig.is_open(client) && !rig.server.global_account().has_interest(b"a.b"));
+    assert!(!rig.is_open(client) && !rig.server.core().global_account().has_interest(b"a.b"));
 }
 
 #[test]
@@ -207,9 +212,9 @@ fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
     for _ in 0..3 {
         rig.connect(Listener::Route, "CONNECT {\"user\":\"u\",\"pass\":\"guess\"}\r\n");
     }
-    assert_eq!(rig.server.hash_pool.waiting(), 3);
+    assert_eq!(rig.server.core().hash_pool.waiting(), 3);
     rig.wait(links::state::HANDSHAKE * 2);
-    assert_eq!(rig.server.hash_pool.waiting(), 0);
+    assert_eq!(rig.server.core().hash_pool.waiting(), 0);
 }
 
 #[test]
@@ -370,7 +375,7 @@ mod full_inboxes {
         const PAYLOAD_BYTES: usize = 64 * 1024;
         let payload = Bytes::from(vec![0; PAYLOAD_BYTES + 2]);
         let message = Message::plain(subject.as_bytes(), &payload);
-        let account = rig.server.global_account();
+        let account = rig.server.core().global_account();
         let (mut fanout, mut stager) = (Fanout::new(1, false), Stager::new(None));
         let messages = bytes / PAYLOAD_BYTES;
         for _ in 0..messages {

@@ -21,6 +21,7 @@ use crate::core::account::TrafficBatch;
 use crate::core::delivery::Fanout;
 use crate::core::peers::ClientShared;
 use crate::core::server::Notice;
+use crate::core::server::ServerCore;
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Recovery,
     Service, Stall, Taken, TcpStream, Token,
@@ -159,7 +160,7 @@ fn accept_client(
     }
     let hub = server.mqtt().filter(|_| listener == Listener::Mqtt).cloned();
     let kind = if hub.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
-    let (cid, settings) = (server.next_cid(), server.settings());
+    let (cid, settings) = (server.core().next_cid(), server.core().settings());
     let label = ConnectionLabel::new(kind, peer, None, cid);
     let shared =
         ClientShared::new(server.core().clone(), cid, peer, io.egress().clone(), index, label);
@@ -169,7 +170,7 @@ fn accept_client(
         Listener::InProcess => shared.connected_by(ConnectionType::InProcess),
         _ => shared,
     });
-    let room = server.client_opened(&shared);
+    let room = server.core().client_opened(&shared);
     if let Some(hub) = hub {
         Connection::Mqtt(Box::new(mqtt::Connection::accepted(
             server, hub, shared, &settings, room, io,
@@ -183,7 +184,7 @@ fn accept_client(
 
 /// Returns the output limits for a link; a peer that falls further behind is disconnected. `own` is the write
 /// deadline of its block, or zero for the server's.
-fn link_limits(server: &ServerConnections, own: Duration) -> Limits {
+fn link_limits(server: &ServerCore, own: Duration) -> Limits {
     const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
     let deadline = if own.is_zero() { server.options().write_deadline } else { own };
     let write_deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX / 4);
@@ -207,8 +208,8 @@ const KEPT_MESSAGE_BYTES: usize = 64 * 1024;
 impl Worker {
     /// The worker of reactor `index`.
     pub fn new(server: Arc<ServerConnections>, index: usize) -> Worker {
-        let drop_when_gated = server.settings().drop_when_gated;
-        let seed = server.random_below(u64::MAX);
+        let drop_when_gated = server.core().settings().drop_when_gated;
+        let seed = server.core().random_below(u64::MAX);
         Worker {
             server,
             index,
@@ -239,6 +240,7 @@ impl Worker {
         if let Err(e) = core.adopt(stream, limits, make) {
             self.server.reactors.release(self.index);
             self.server
+                .core()
                 .log
                 .errorf(format_args!("Connection from {peer} could not be registered: {e}"));
         }
@@ -247,11 +249,12 @@ impl Worker {
     /// The output limits of a new connection, and what creates its state machine. `None` if the server takes no such
     /// connection any more.
     pub(super) fn prepare(&self, origin: Origin, peer: SocketAddr) -> Option<(Limits, Make)> {
-        let (server, index, options) = (self.server.clone(), self.index, self.server.options());
-        if server.is_shutting_down() {
+        let (server, index, options) =
+            (self.server.clone(), self.index, self.server.core().options());
+        if server.core().is_shutting_down() {
             return None;
         }
-        let link_limits = |write_deadline| link_limits(&self.server, write_deadline);
+        let link_limits = |write_deadline| link_limits(self.server.core(), write_deadline);
         Some(match origin {
             Origin::Route(dialed) => {
                 let cluster = server.cluster()?.clone();
@@ -281,7 +284,7 @@ impl Worker {
                 (link_limits(options.gateway.write_deadline), Box::new(make))
             }
             Origin::Client(listener) => {
-                let settings = server.settings();
+                let settings = server.core().settings();
                 let limits = Limits {
                     max_pending_bytes: settings.max_pending_bytes,
                     write_deadline_ms: settings.write_deadline_ms,
@@ -335,7 +338,10 @@ impl Worker {
         io.add_layer(Box::new(Frames::new(upgrade.framing, upgrade.response)));
         let leafnodes = server.leafnodes().filter(|_| upgrade.protocol == Protocol::Leafnode);
         if let Some(leafnodes) = leafnodes.cloned() {
-            io.egress().set_limits(link_limits(&server, server.options().leafnode.write_deadline));
+            io.egress().set_limits(link_limits(
+                server.core(),
+                server.core().options().leafnode.write_deadline,
+            ));
             let upgraded = Upgraded {
                 deflates: upgrade.framing.deflate,
                 tls: opening.tls.take(),
@@ -349,7 +355,7 @@ impl Worker {
         if let Some(framer) = upgrade.framing.framer() {
             io.set_framer(framer);
         }
-        let (cid, peer) = (server.next_cid(), opening.peer);
+        let (cid, peer) = (server.core().next_cid(), opening.peer);
         let hub = server.mqtt().filter(|_| upgrade.protocol == Protocol::Mqtt).cloned();
         let (kind, connected_by) = match hub {
             Some(_) => (ConnectionKind::MqttWebSocket, ConnectionType::MqttWs),
@@ -365,8 +371,8 @@ impl Worker {
         if let Some(tls) = opening.tls.take() {
             shared.set_tls(tls);
         }
-        let room = server.client_opened(&shared);
-        let settings = server.settings();
+        let room = server.core().client_opened(&shared);
+        let settings = server.core().settings();
         if let Some(hub) = hub {
             let made = mqtt::Connection::accepted(server.clone(), hub, shared, &settings, room, io);
             return Connection::Mqtt(Box::new(made));
@@ -400,16 +406,16 @@ impl Service for Worker {
 
     fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration) {
         let websocket = self.server.websocket().filter(|_| listener == Listener::WebSocket.id());
-        let address = websocket.map_or(self.server.address(), |port| port.address());
+        let address = websocket.map_or(self.server.core().address(), |port| port.address());
         let address = address.map(|a| a.to_string()).unwrap_or_default();
         let text = crate::base::process::errno::error_text(error);
         if websocket.is_some() {
-            return self.server.log.errorf(format_args!(
+            return self.server.core().log.errorf(format_args!(
                 "websocket: Accept error: accept tcp {address}: accept4: {text}; retrying in {}ms",
                 pause.as_millis()
             ));
         }
-        self.server.log.errorf(format_args!(
+        self.server.core().log.errorf(format_args!(
             "Temporary Client Accept Error(accept tcp {address}: accept4: {text}), sleeping {}ms",
             pause.as_millis()
         ));
@@ -458,7 +464,7 @@ impl Service for Worker {
             }
         });
         if let Err(e) = stepped {
-            self.server.log.errorf(format_args!("No thread for handshakes: {e}"));
+            self.server.core().log.errorf(format_args!("No thread for handshakes: {e}"));
         }
     }
 
@@ -664,7 +670,7 @@ impl Service for Worker {
                 self.with_client(core, token, |c, io| c.refuse_over_limit(io));
             }
             Message::Reloaded(reloaded, done) => {
-                let drop_when_gated = self.server.settings().drop_when_gated;
+                let drop_when_gated = self.server.core().settings().drop_when_gated;
                 self.fanout.drop_when_gated = drop_when_gated;
                 self.holds_producers = !drop_when_gated;
                 core.for_each(self, |_, conn, io| match conn {
@@ -746,12 +752,12 @@ impl Service for Worker {
         let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.server.reactors.record_pass(self.index, nanos);
         // Add this pass's forwarded and client traffic to the server's counters.
-        self.server.stats.link_traffic.add(&self.fanout.take_forwarded());
+        self.server.core().stats.link_traffic.add(&self.fanout.take_forwarded());
         let t = std::mem::take(&mut self.traffic);
-        self.server.stats.client_traffic.add(&t);
+        self.server.core().stats.client_traffic.add(&t);
         if self.fanout.take_dropped_from_links() {
             let text = "Dropping messages from routes or gateways: an internal queue is full";
-            self.server.log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
+            self.server.core().log.limited(Level::Warn, Instant::now(), format_args!("{text}"));
         }
     }
 }

@@ -138,19 +138,19 @@ impl Builder {
             EmbeddedServer(Server::new(options.clone(), log.clone()).map_err(Error::of)?);
         let server = &embedded.0;
         if self.authenticator.is_some() {
-            if server.authenticator().operators().is_some() {
+            if server.core().authenticator().operators().is_some() {
                 return Err(Error::of("a custom authenticator cannot be used in operator mode"));
             }
-            let account = |name: Option<&str>| server.account_or_global(name);
-            let configured = Authenticator::new(&options, account, server.internal_user());
-            server.replace_options(
+            let account = |name: Option<&str>| server.core().account_or_global(name);
+            let configured = Authenticator::new(&options, account, server.core().internal_user());
+            server.core().replace_options(
                 options.clone(),
                 Arc::new(configured.with_custom(self.authenticator)),
             );
         }
-        introduce(server, &options, &log);
+        introduce(server.core(), &options, &log);
         server.start_profiling().map_err(Error)?;
-        announce(server, &options, &log);
+        announce(server.services(), &options, &log);
         server.start().map_err(Error::of)?;
         Ok(embedded)
     }
@@ -163,7 +163,7 @@ pub struct EmbeddedServer(Arc<Server>);
 impl EmbeddedServer {
     /// Where the client port listens, if it is open.
     pub fn client_address(&self) -> Option<SocketAddr> {
-        self.0.address()
+        self.0.core().address()
     }
 
     /// The URL for a client on this machine, if the client port is open.
@@ -172,7 +172,7 @@ impl EmbeddedServer {
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
-        let scheme = if self.0.info().tls_required { "tls" } else { "nats" };
+        let scheme = if self.0.core().info().tls_required { "tls" } else { "nats" };
         Some(format!("{scheme}://{address}"))
     }
 
@@ -181,11 +181,11 @@ impl EmbeddedServer {
     /// # Errors
     /// The server has stopped, or the system has no descriptors left.
     pub fn connect(&self) -> io::Result<UnixStream> {
-        if !self.0.is_ready() {
+        if !self.0.core().is_ready() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let (own, other) = eventloop::local_pair()?;
-        let reactors = &self.0.reactors;
+        let reactors = &self.0.connections().reactors;
         let reactor = reactors.get(reactors.choose()).ok_or(io::ErrorKind::ConnectionRefused)?;
         reactor.send(Message::Adopt(Listener::InProcess, own, eventloop::LOCAL_PEER));
         Ok(other)
@@ -198,11 +198,13 @@ impl EmbeddedServer {
     pub fn wait_until_ready(&self, timeout: Duration) -> Result<(), Error> {
         let began = Instant::now();
         loop {
-            let (_, health) = healthz(&self.0, &HealthzOptions::default());
+            let (_, health) = healthz(self.0.services(), &HealthzOptions::default());
             if health.status == "ok" {
                 return Ok(());
             }
-            if began.elapsed() >= timeout || self.0.lifetime.sleep_unless_stopped(READY_INTERVAL) {
+            if began.elapsed() >= timeout
+                || self.0.core().lifetime.sleep_unless_stopped(READY_INTERVAL)
+            {
                 return Err(Error(health.error));
             }
         }
@@ -214,8 +216,8 @@ impl EmbeddedServer {
     /// It is invalid, or changes what cannot be reloaded. Nothing is changed then.
     pub fn reload(&self, config: impl Into<Config>) -> Result<(), Error> {
         let mut config = config.into();
-        config.options.no_client_port = self.0.options().no_client_port;
-        reload_from(&self.0, || config.validated(&self.0.log)).map_err(Error)
+        config.options.no_client_port = self.0.core().options().no_client_port;
+        reload_from(&self.0, || config.validated(&self.0.core().log)).map_err(Error)
     }
 
     /// Closes clients gradually, as lame duck mode does, then shuts down.
@@ -232,6 +234,6 @@ impl EmbeddedServer {
 impl Drop for EmbeddedServer {
     fn drop(&mut self) {
         self.0.shutdown();
-        self.0.accounts().iter().for_each(|account| account.dissolve());
+        self.0.core().accounts().iter().for_each(|account| account.dissolve());
     }
 }

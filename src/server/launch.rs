@@ -28,7 +28,7 @@ impl Launch {
 impl Server {
     /// Writes the ports file, if the options ask for one.
     pub fn write_ports_file(&self) {
-        let options = self.options();
+        let options = self.core().options();
         let Some(launch) = self.launch() else { return };
         if options.ports_file_dir.is_empty() {
             return;
@@ -38,7 +38,7 @@ impl Server {
             Ok(path) => *launch.ports_file.lock() = Some(path),
             Err(e) => {
                 let path = e.path.display();
-                self.log.errorf(format_args!("Error writing ports file ({path}): {e}"));
+                self.core().log.errorf(format_args!("Error writing ports file ({path}): {e}"));
             }
         }
     }
@@ -48,19 +48,19 @@ impl Server {
         let urls = |scheme: &str, address: Option<SocketAddr>| {
             address.map(|a| ports_file::urls(scheme, a, &interfaces)).unwrap_or_default()
         };
-        let nats = if self.info().tls_required { "tls" } else { "nats" };
-        let monitoring = if self.options().https_port.is_set() { "https" } else { "http" };
+        let nats = if self.core().info().tls_required { "tls" } else { "nats" };
+        let monitoring = if self.core().options().https_port.is_set() { "https" } else { "http" };
         let ports = Ports {
-            nats: urls(nats, self.address()),
-            monitoring: urls(monitoring, self.monitor_address()),
-            profile: urls("http", self.profiling_address()),
+            nats: urls(nats, self.core().address()),
+            monitoring: urls(monitoring, self.services().monitor_address()),
+            profile: urls("http", self.services().profiling_address()),
             websocket: {
-                let port = self.websocket();
+                let port = self.connections().websocket();
                 let secure = port.is_some_and(|port| port.tls().is_some());
                 urls(if secure { "wss" } else { "ws" }, port.and_then(|port| port.address()))
             },
             cluster: {
-                let cluster = self.cluster();
+                let cluster = self.connections().cluster();
                 let secure = cluster.is_some_and(|cluster| cluster.tls().is_some());
                 let scheme = if secure { "tls" } else { "nats" };
                 urls(scheme, cluster.map(|cluster| cluster.address()))
@@ -78,7 +78,7 @@ impl Server {
         };
         if let Err(e) = ports_file::remove(&path) {
             let path = path.display();
-            self.log.errorf(format_args!("Error cleaning up ports file {path}: {e}"));
+            self.core().log.errorf(format_args!("Error cleaning up ports file {path}: {e}"));
         }
     }
 }

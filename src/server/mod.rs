@@ -22,10 +22,9 @@ use crate::services::operator::loader::{self, Applier};
 use crate::services::operator::resolver::Resolver;
 use crate::services::server::ServerServices;
 use parking_lot::Mutex;
-use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
-/// A server. It dereferences to the layers below, down to [`ServerCore`].
+/// A server: the layers below, and what starts, reloads and stops them.
 pub struct Server {
     services: Arc<ServerServices>,
     /// Held during a reload.
@@ -35,14 +34,6 @@ pub struct Server {
     resolver: Mutex<Option<Resolver>>,
     /// The system account's claims are still to be fetched.
     bootstraps: bool,
-}
-
-impl Deref for Server {
-    type Target = Arc<ServerServices>;
-
-    fn deref(&self) -> &Arc<ServerServices> {
-        &self.services
-    }
 }
 
 impl Server {
@@ -80,6 +71,21 @@ impl Server {
             resolver: Mutex::new(resolver),
             bootstraps,
         }))
+    }
+
+    /// The services layer.
+    pub fn services(&self) -> &Arc<ServerServices> {
+        &self.services
+    }
+
+    /// The connections layer.
+    pub fn connections(&self) -> &Arc<ServerConnections> {
+        self.services.connections()
+    }
+
+    /// The core layer.
+    pub fn core(&self) -> &Arc<ServerCore> {
+        self.services.core()
     }
 
     /// How the process was started, if that is known.

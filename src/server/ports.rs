@@ -16,14 +16,14 @@ impl Server {
         &self,
         options: &Options,
     ) -> Result<Option<TcpListener>, StartError> {
-        let Some(port) = self.websocket() else { return Ok(None) };
+        let Some(port) = self.connections().websocket() else { return Ok(None) };
         let (listener, address) = listen(&port.host, options.websocket.port).map_err(|e| {
             StartError::WebSocket(format!("Unable to listen for websocket connections: {e}"))
         })?;
         let tls = port.tls().is_some();
         let on = listen::host_port(&port.host, address.port());
         for (level, line) in banner::websocket_listener(tls, &on) {
-            self.log.at_level(level, format_args!("{line}"));
+            self.core().log.at_level(level, format_args!("{line}"));
         }
         port.listens(address).map_err(|e| {
             StartError::WebSocket(format!("Unable to get websocket connect URLs: {e}"))
@@ -42,7 +42,7 @@ impl Server {
         }
         let listener = LocalListener::bind(path.as_ref())
             .map_err(|e| StartError::UnixSocket(path.clone(), e))?;
-        self.log.noticef(format_args!("Listening for clients on Unix socket {path}"));
+        self.core().log.noticef(format_args!("Listening for clients on Unix socket {path}"));
         Ok(Some(listener))
     }
 
@@ -51,15 +51,15 @@ impl Server {
         self: &Arc<Server>,
         options: &Options,
     ) -> Result<Option<TcpListener>, StartError> {
-        let Some(hub) = self.mqtt() else { return Ok(None) };
-        hub.start(self)?;
+        let Some(hub) = self.connections().mqtt() else { return Ok(None) };
+        hub.start(self.core())?;
         let host = &options.mqtt.host;
         let (listener, address) = listen(host, options.mqtt.port)
             .map_err(|e| StartError::Mqtt(format!("Unable to listen for MQTT connections: {e}")))?;
         let tls = hub.tls().is_some();
         let on = listen::host_port(host, address.port());
         let (level, line) = banner::listening(banner::Listener::Mqtt { tls }, &on);
-        self.log.at_level(level, format_args!("{line}"));
+        self.core().log.at_level(level, format_args!("{line}"));
         hub.listens(address);
         Ok(Some(TcpListener::from_std(listener)))
     }
@@ -79,7 +79,7 @@ impl Server {
         })?;
         let scheme = if gateway.tls.is_some() { "https" } else { "http" };
         let on = listen::host_port(host, address.port());
-        self.log.noticef(format_args!("Listening for HTTP clients on {scheme}://{on}"));
+        self.core().log.noticef(format_args!("Listening for HTTP clients on {scheme}://{on}"));
         Ok(Some(TcpListener::from_std(listener)))
     }
 
@@ -96,13 +96,13 @@ impl Server {
             StartError::Routes(format!("Error listening on router port: {} - {e}", cluster.port))
         })?;
         if options.cluster.name.is_empty() {
-            let name = self.random_text(22);
-            self.change_info(|info| info.cluster = name);
+            let name = self.core().random_text(22);
+            self.core().change_info(|info| info.cluster = name);
         }
         let tls = cluster
             .tls
             .as_ref()
-            .map(|tls| LinkTls::new(self, "Router", tls, options, &options.routes));
+            .map(|tls| LinkTls::new(self.connections(), "Router", tls, options, &options.routes));
         let tls = tls.transpose().map_err(StartError::Tls)?.map(Arc::new);
         let text = &cluster.advertise;
         if !text.is_empty()
@@ -112,28 +112,33 @@ impl Server {
                 format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
             return Err(StartError::Routes(text));
         }
-        let settings = crate::connections::links::route::manager::settings(self, options, address);
-        let seed = self.random_below(u64::MAX);
-        let _ = self.cluster.set(Arc::new(Cluster::new(settings, tls, address, seed)));
+        let settings = crate::connections::links::route::manager::settings(
+            self.connections(),
+            options,
+            address,
+        );
+        let seed = self.core().random_below(u64::MAX);
+        let _ =
+            self.connections().cluster.set(Arc::new(Cluster::new(settings, tls, address, seed)));
         Ok(Some(TcpListener::from_std(listener)))
     }
 
     /// Connects to the other servers of the cluster, if there is one.
     pub(super) fn start_cluster(self: &Arc<Server>) -> io::Result<()> {
-        let Some(cluster) = self.cluster.get().cloned() else { return Ok(()) };
-        self.log.noticef(format_args!("Cluster name is {}", self.info().cluster));
-        if self.options().cluster.name.is_empty() {
-            self.log.warnf(format_args!(
+        let Some(cluster) = self.connections().cluster.get().cloned() else { return Ok(()) };
+        self.core().log.noticef(format_args!("Cluster name is {}", self.core().info().cluster));
+        if self.core().options().cluster.name.is_empty() {
+            self.core().log.warnf(format_args!(
                 "Cluster name was dynamically generated, consider setting one"
             ));
         }
-        let on = listen::host_port(&self.options().cluster.host, cluster.address().port());
+        let on = listen::host_port(&self.core().options().cluster.host, cluster.address().port());
         let (level, line) = banner::listening(banner::Listener::Route, &on);
-        self.log.at_level(level, format_args!("{line}"));
-        let tls = self.options().cluster.tls.clone();
+        self.core().log.at_level(level, format_args!("{line}"));
+        let tls = self.core().options().cluster.tls.clone();
         self.warn_of_insecure_links("routes", tls.is_some_and(|tls| tls.insecure));
         let server = self.clone();
-        self.lifetime.spawn("cluster", move || cluster.keep_time(&server))
+        self.core().lifetime.spawn("cluster", move || cluster.keep_time(server.connections()))
     }
 
     /// Opens the port for gateways, if there is one.
@@ -149,26 +154,27 @@ impl Server {
             let port = configured.port;
             StartError::Routes(format!("Error listening on gateway port: {port} - {e}"))
         })?;
-        let gateways = Gateways::new(self, options, address).map_err(StartError::Tls)?;
-        let _ = self.gateways.set(Arc::new(gateways));
+        let gateways =
+            Gateways::new(self.connections(), options, address).map_err(StartError::Tls)?;
+        let _ = self.connections().gateways.set(Arc::new(gateways));
         Ok(Some(TcpListener::from_std(listener)))
     }
 
     /// Connects to the other clusters.
     pub(super) fn start_gateways(self: &Arc<Server>) -> io::Result<()> {
-        let Some(gateways) = self.gateways.get().cloned() else { return Ok(()) };
+        let Some(gateways) = self.connections().gateways.get().cloned() else { return Ok(()) };
         let (name, url) = (&gateways.name, gateways.url());
-        self.log.noticef(format_args!("Gateway name is {name}"));
-        let on = listen::host_port(&self.options().gateway.host, gateways.address.port());
+        self.core().log.noticef(format_args!("Gateway name is {name}"));
+        let on = listen::host_port(&self.core().options().gateway.host, gateways.address.port());
         let (level, line) = banner::listening(banner::Listener::Gateway, &on);
-        self.log.at_level(level, format_args!("{line}"));
-        self.log.noticef(format_args!("Address for gateway \"{name}\" is {url}"));
-        let configured = self.options().gateway.clone();
+        self.core().log.at_level(level, format_args!("{line}"));
+        self.core().log.noticef(format_args!("Address for gateway \"{name}\" is {url}"));
+        let configured = self.core().options().gateway.clone();
         let remotes = configured.remotes.iter().map(|remote| remote.tls.as_ref());
         let insecure = remotes.chain([configured.tls.as_ref()]).flatten().any(|tls| tls.insecure);
         self.warn_of_insecure_links("gateways", insecure);
         let server = self.clone();
-        self.lifetime.spawn("gateways", move || gateways.keep_time(&server))
+        self.core().lifetime.spawn("gateways", move || gateways.keep_time(server.connections()))
     }
 
     /// Opens the port for leafnodes, if there is one.
@@ -183,26 +189,29 @@ impl Server {
             StartError::Routes(format!("Error listening on leafnode port: {port} - {e}"))
         })?;
         let address = opened.as_ref().map(|(_, address)| *address);
-        if let Some(leafnodes) = Leafnodes::new(self, options, address).map_err(StartError::Tls)? {
-            let _ = self.leafnodes.set(Arc::new(leafnodes));
+        if let Some(leafnodes) =
+            Leafnodes::new(self.connections(), options, address).map_err(StartError::Tls)?
+        {
+            let _ = self.connections().leafnodes.set(Arc::new(leafnodes));
         }
         Ok(opened.map(|(listener, _)| TcpListener::from_std(listener)))
     }
 
     /// Connects to the servers that this one is a leafnode of.
     pub(super) fn start_leafnodes(self: &Arc<Server>) -> io::Result<()> {
-        let Some(leafnodes) = self.leafnodes.get().cloned() else { return Ok(()) };
+        let Some(leafnodes) = self.connections().leafnodes.get().cloned() else { return Ok(()) };
         if let Some(acceptor) = &leafnodes.acceptor {
-            let on = listen::host_port(&self.options().leafnode.host, acceptor.address.port());
+            let on =
+                listen::host_port(&self.core().options().leafnode.host, acceptor.address.port());
             let (level, line) = banner::listening(banner::Listener::Leafnode, &on);
-            self.log.at_level(level, format_args!("{line}"));
+            self.core().log.at_level(level, format_args!("{line}"));
         }
-        let options = self.options();
+        let options = self.core().options();
         let remotes = options.leafnode.remotes.iter().filter_map(|remote| remote.tls.as_ref());
         let mut remotes = remotes.chain(&options.leafnode.tls);
         self.warn_of_insecure_links("leafnodes", remotes.any(|tls| tls.insecure));
         let server = self.clone();
-        self.lifetime.spawn("leafnodes", move || leafnodes.keep_time(&server))
+        self.core().lifetime.spawn("leafnodes", move || leafnodes.keep_time(server.connections()))
     }
 
     /// Starts leafnode support when a reload configures the first remotes.
@@ -210,8 +219,8 @@ impl Server {
     /// # Errors
     /// Returns a message for the operator.
     pub fn become_leafnode(self: &Arc<Server>, options: &Options) -> Result<(), String> {
-        if let Some(leafnodes) = Leafnodes::new(self, options, None)? {
-            let _ = self.leafnodes.set(Arc::new(leafnodes));
+        if let Some(leafnodes) = Leafnodes::new(self.connections(), options, None)? {
+            let _ = self.connections().leafnodes.set(Arc::new(leafnodes));
             self.start_leafnodes().map_err(|e| e.to_string())?;
         }
         Ok(())
@@ -220,7 +229,7 @@ impl Server {
     /// Warns that certificate verification is disabled for this kind of link.
     pub(super) fn warn_of_insecure_links(&self, what: &str, insecure: bool) {
         if insecure {
-            self.log.warnf(format_args!(
+            self.core().log.warnf(format_args!(
                 "TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN \
                  PRODUCTION!"
             ));

@@ -31,14 +31,14 @@ impl Server {
 
     /// Replaces the options and everything built from them, for new connections.
     pub fn replace(&self, new: Replacement) {
-        self.replace_options(new.options.clone(), new.authenticator);
-        self.replace_tls(new.tls);
-        *self.http_tls.write() = new.http_tls;
-        self.authenticator().oidc().start(&self.log);
-        if let Some(port) = self.websocket() {
+        self.core().replace_options(new.options.clone(), new.authenticator);
+        self.connections().replace_tls(new.tls);
+        *self.connections().http_tls.write() = new.http_tls;
+        self.core().authenticator().oidc().start(&self.core().log);
+        if let Some(port) = self.connections().websocket() {
             port.reconfigure(&new.options, new.websocket_tls);
         }
-        if let Some(hub) = self.mqtt() {
+        if let Some(hub) = self.connections().mqtt() {
             hub.reconfigure(&new.options, new.mqtt_tls);
         }
     }

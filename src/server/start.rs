@@ -25,32 +25,37 @@ impl Server {
     /// # Errors
     /// See [`StartError`].
     pub fn start(self: &Arc<Server>) -> Result<(), StartError> {
-        for warning in self.all_tls().iter().flat_map(|tls| &tls.warnings) {
-            self.log.warnf(format_args!("{warning}"));
+        for warning in self.connections().all_tls().iter().flat_map(|tls| &tls.warnings) {
+            self.core().log.warnf(format_args!("{warning}"));
         }
         let server = Arc::downgrade(self);
-        let _ = self.reload.set(Box::new(move || {
+        let _ = self.services().reload.set(Box::new(move || {
             server
                 .upgrade()
                 .map_or_else(|| Err("server has stopped".to_owned()), |server| reload(&server))
         }));
         // Start monitoring first, so that the rest of the startup can be observed.
-        if let Some((port, thread)) = monitoring::start(self).map_err(StartError::Monitor)? {
-            self.lifetime.add_thread(thread);
-            let _ = self.monitor.port.set(port);
+        if let Some((port, thread)) =
+            monitoring::start(self.services()).map_err(StartError::Monitor)?
+        {
+            self.core().lifetime.add_thread(thread);
+            let _ = self.services().monitor.port.set(port);
         }
-        if let Some(system) = System::start(self)? {
-            self.ocsp.set_events(system.clone());
+        if let Some(system) = System::start(self.services())? {
+            self.connections().ocsp.set_events(system.clone());
             let events = Arc::downgrade(&system);
-            self.account_registry().results().connect(events, &self.info().server_name);
-            let _ = self.hooks.events.set(system.clone());
-            let _ = self.system.set(system);
+            self.core()
+                .account_registry()
+                .results()
+                .connect(events, &self.core().info().server_name);
+            let _ = self.core().hooks.events.set(system.clone());
+            let _ = self.services().system.set(system);
         }
         let started = self.start_jetstream().and_then(|()| self.start_clients());
         if started.is_err() {
             self.close_monitoring();
         } else {
-            self.restart_ocsp_cache();
+            self.connections().restart_ocsp_cache();
         }
         started
     }
@@ -60,16 +65,16 @@ impl Server {
     /// # Errors
     /// The text of the failure.
     pub fn start_profiling(self: &Arc<Server>) -> Result<(), String> {
-        if let Some((port, thread)) = profile::service::start(self)? {
-            self.lifetime.add_thread(thread);
-            let _ = self.profiling.set(port);
+        if let Some((port, thread)) = profile::service::start(self.services().core())? {
+            self.core().lifetime.add_thread(thread);
+            let _ = self.services().profiling.set(port);
         }
         Ok(())
     }
 
     /// Starts JetStream, if it is configured.
     pub(crate) fn start_jetstream(self: &Arc<Server>) -> Result<(), StartError> {
-        let (options, system) = (self.options(), self.system_account_name());
+        let (options, system) = (self.core().options(), self.core().system_account_name());
         let mut accounts = options.accounts.iter();
         if options.jetstream.enabled
             && accounts.any(|account| account.name == system && account.jetstream.is_some())
@@ -78,29 +83,30 @@ impl Server {
                 crate::services::jetstream::NOT_FOR_SYSTEM.to_owned(),
             ));
         }
-        self.run_jetstream().map_err(|e| StartError::JetStream(e.0))
+        self.services().run_jetstream().map_err(|e| StartError::JetStream(e.0))
     }
 
     fn start_clients(self: &Arc<Server>) -> Result<(), StartError> {
-        let options = self.options();
+        let options = self.core().options();
         let websocket = self.open_websocket(&options)?;
         let mqtt = self.open_mqtt(&options)?;
         let http = self.open_http_gateway(&options)?;
         let mut unix = self.open_unix_socket(&options)?;
         let clients =
             (!options.no_client_port).then(|| self.open_client_port(&options)).transpose()?;
-        self.hash_pool.start()?;
-        self.authenticator().oidc().start(&self.log);
+        self.core().hash_pool.start()?;
+        self.core().authenticator().oidc().start(&self.core().log);
         let server = self.clone();
-        self.lifetime.spawn("responses", move || {
-            server.account_registry().expiry().run(|| server.accounts());
+        self.core().lifetime.spawn("responses", move || {
+            server.core().account_registry().expiry().run(|| server.core().accounts());
         })?;
         self.start_account_loader()?;
         let slots = Arc::new(Slots::default());
-        self.start_ticks();
-        let reactors = (0..self.reactors.count()).map(|_| Reactor::<Worker>::new(slots.clone()));
+        self.core().start_ticks();
+        let reactors =
+            (0..self.connections().reactors.count()).map(|_| Reactor::<Worker>::new(slots.clone()));
         let reactors = reactors.collect::<io::Result<Vec<_>>>()?;
-        self.reactors.set_senders(reactors.iter().map(Reactor::sender).collect());
+        self.connections().reactors.set_senders(reactors.iter().map(Reactor::sender).collect());
         let mut listeners = vec![
             (Listener::Client, clients),
             (Listener::WebSocket, websocket),
@@ -111,7 +117,7 @@ impl Server {
             (Listener::Route, self.open_cluster(&options)?),
         ];
         // Routes, gateways and leafnodes have their TLS only now.
-        self.start_staples(&self.all_tls());
+        self.start_staples(&self.connections().all_tls());
         for (index, mut reactor) in reactors.into_iter().enumerate() {
             reactor.core().keep_descriptors(limits::kept_descriptors().0);
             // The first reactor accepts for all.
@@ -124,22 +130,22 @@ impl Server {
                 reactor.core().listen_locally(Listener::Unix.id(), socket)?;
             }
             let server = self.connections().clone();
-            self.lifetime.spawn(&format!("reactor-{index}"), move || {
+            self.core().lifetime.spawn(&format!("reactor-{index}"), move || {
                 let mut worker = Worker::new(server.clone(), index);
                 if let Err(e) = reactor.run(&mut worker) {
                     // Only a permanent poll failure gets here; the reactor's connections are lost.
-                    server.log.errorf(format_args!("Reactor {index} failed: {e}"));
+                    server.core().log.errorf(format_args!("Reactor {index} failed: {e}"));
                 }
             })?;
         }
         let server = self.clone();
-        self.lifetime.spawn("upkeep", move || server.look_around())?;
-        if self.tls_rate().is_some() {
+        self.core().lifetime.spawn("upkeep", move || server.look_around())?;
+        if self.connections().tls_rate().is_some() {
             let server = self.clone();
-            self.lifetime.spawn("tls-rate", move || server.report_tls_rejections())?;
+            self.core().lifetime.spawn("tls-rate", move || server.report_tls_rejections())?;
         }
-        self.follow_accounts();
-        self.log.noticef(format_args!("{}", banner::READY));
+        self.connections().follow_accounts();
+        self.core().log.noticef(format_args!("{}", banner::READY));
         self.start_cluster()?;
         self.start_gateways()?;
         self.start_leafnodes()?;
@@ -149,10 +155,11 @@ impl Server {
     fn open_client_port(&self, options: &Options) -> Result<TcpListener, StartError> {
         let (listener, address) =
             listen(&options.host, options.port).map_err(StartError::Listen)?;
-        self.listens(address)
+        self.core()
+            .listens(address)
             .map_err(|e| StartError::Advertise(options.client_advertise.clone(), e))?;
         let on = listen::host_port(&options.host, address.port());
-        let tls = self.tls();
+        let tls = self.connections().tls();
         let facts = banner::ClientListenerFacts {
             proxy_protocol: options.proxy_protocol,
             tls: tls.is_some(),
@@ -163,7 +170,7 @@ impl Server {
         };
         let announced = banner::listening(banner::Listener::Client, &on);
         for (level, line) in std::iter::once(announced).chain(banner::client_listener(facts)) {
-            self.log.at_level(level, format_args!("{line}"));
+            self.core().log.at_level(level, format_args!("{line}"));
         }
         Ok(TcpListener::from_std(listener))
     }
@@ -171,12 +178,12 @@ impl Server {
     /// Starts the thread that deals with the claims of accounts, in operator mode.
     fn start_account_loader(self: &Arc<Server>) -> io::Result<()> {
         let Some(resolver) = self.resolver.lock().take() else { return Ok(()) };
-        let operators = self.authenticator().operators().cloned();
+        let operators = self.core().authenticator().operators().cloned();
         let operators = operators.unwrap_or_default();
-        let commands = loader::start(self, operators, resolver, self.bootstraps)?;
-        let _ = self.hooks.accounts.set(commands.clone());
-        let _ = self.account_loader.set(commands);
-        crate::services::jetstream::fetch_stored_accounts(self);
+        let commands = loader::start(self.services(), operators, resolver, self.bootstraps)?;
+        let _ = self.core().hooks.accounts.set(commands.clone());
+        let _ = self.services().account_loader.set(commands);
+        crate::services::jetstream::fetch_stored_accounts(self.services());
         Ok(())
     }
 
@@ -185,18 +192,18 @@ impl Server {
         for staple in of.iter().filter_map(|tls| tls.staple.as_ref()) {
             let server = self.clone();
             if let Err(e) = staple.start(move || server.shutdown()) {
-                self.log.errorf(format_args!("OCSP staple is not kept fresh: {e}"));
+                self.core().log.errorf(format_args!("OCSP staple is not kept fresh: {e}"));
             }
         }
     }
 
     /// Logs every second how many connections the TLS handshake rate limit has rejected, if any.
     fn report_tls_rejections(&self) {
-        let Some(rate) = self.tls_rate() else { return };
-        while !self.lifetime.sleep_unless_stopped(Duration::from_secs(1)) {
+        let Some(rate) = self.connections().tls_rate() else { return };
+        while !self.core().lifetime.sleep_unless_stopped(Duration::from_secs(1)) {
             let rejected = rate.take_rejected();
             if rejected > 0 {
-                self.log.warnf(format_args!(
+                self.core().log.warnf(format_args!(
                     "Rejected {rejected} connections due to TLS rate limiting"
                 ));
             }
@@ -208,10 +215,10 @@ impl Server {
         let mut certificates = CertificateFiles::default();
         loop {
             let now = Instant::now();
-            self.monitor.history.record(now, totals(self).1);
-            self.monitor.status.tidy(now);
+            self.services().monitor.history.record(now, totals(self.services()).1);
+            self.services().monitor.status.tidy(now);
             certificates.follow(self);
-            if self.lifetime.sleep_unless_stopped(history::INTERVAL) {
+            if self.core().lifetime.sleep_unless_stopped(history::INTERVAL) {
                 return;
             }
         }

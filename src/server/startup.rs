@@ -18,9 +18,11 @@ use crate::base::jwt::{VerifiedClaims, decode_operator};
 use crate::base::logging::{AfterFatal, LogOptions, Logger};
 use crate::base::process::signals::{ServerSignal, SignalThread};
 use crate::base::process::{banner, limits, notify, panic, pid_file};
+use crate::core::server::ServerCore;
 use crate::server::reload;
 use crate::server::{Launch, Server};
 use crate::services::operator::resolver::warn_of_claims;
+use crate::services::server::ServerServices;
 use parking_lot::Mutex;
 use std::path::Path;
 use std::sync::Arc;
@@ -69,7 +71,7 @@ fn obey(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
     log.noticef(format_args!("Trapped \"{}\" signal", signal.name()));
     match signal {
         ServerSignal::Interrupt => server.shutdown(),
-        ServerSignal::Terminate if server.lifetime.is_lame_duck() => {}
+        ServerSignal::Terminate if server.core().lifetime.is_lame_duck() => {}
         ServerSignal::Terminate => server.shutdown(),
         ServerSignal::User1 => {
             if let Err(e) = log.reopen() {
@@ -127,11 +129,11 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     let options = Arc::new(options);
     let server = Server::new(options.clone(), log.clone()).map_err(|e| failed(&e))?;
     server.set_launch(launch);
-    introduce(&server, &options, &log);
+    introduce(server.core(), &options, &log);
     if let Err(e) = server.start_profiling() {
         return Err(fatal(&log, &format!("error starting profiler: {e}")));
     }
-    announce(&server, &options, &log);
+    announce(server.services(), &options, &log);
     for variable in NoEffect::in_environment(&ProcessEnvironment) {
         log.warnf(format_args!("{variable}"));
     }
@@ -195,7 +197,7 @@ fn fatal(log: &Logger, text: &str) -> Exit {
 }
 
 /// Logs the startup banner with the server's name and id.
-pub(super) fn introduce(server: &Server, options: &Options, log: &Logger) {
+pub(super) fn introduce(server: &ServerCore, options: &Options, log: &Logger) {
     let info = server.info();
     let flags: Vec<(String, bool)> =
         options.feature_flags.iter().map(|(name, on)| (name.clone(), *on)).collect();
@@ -219,7 +221,7 @@ fn say(log: &Logger, lines: Vec<banner::Line>) {
 }
 
 /// Logs the notices and warnings about the configuration.
-pub(super) fn announce(server: &Server, options: &Options, log: &Logger) {
+pub(super) fn announce(server: &ServerServices, options: &Options, log: &Logger) {
     let file = (!options.config_file.is_empty())
         .then_some((options.config_file.as_str(), options.config_digest.as_str()));
     let claims: Vec<_> =
@@ -239,12 +241,12 @@ pub(super) fn announce(server: &Server, options: &Options, log: &Logger) {
         without_effect: &options.without_effect,
         configuration_file: file,
         operators: &operators,
-        has_system_account: server.system_account().is_some(),
+        has_system_account: server.core().system_account().is_some(),
         max_payload: i64::from(options.max_payload),
         has_default_js_domain: !options.default_js_domain.is_empty(),
     });
     say(log, lines);
-    for error in server.authenticator().errors() {
+    for error in server.core().authenticator().errors() {
         log.errorf(format_args!("{error}"));
     }
     warn_of_claims(&options.resolver_preload, log);

@@ -14,47 +14,47 @@ impl Server {
     /// Stops the server: listeners are closed, connections flushed and closed, threads ended.
     /// Returns when all that is done; a second call waits for the first one.
     pub fn shutdown(&self) {
-        if !self.lifetime.begin_shutdown() {
+        if !self.core().lifetime.begin_shutdown() {
             return self.wait_for_shutdown();
         }
-        self.log.noticef(format_args!("Initiating Shutdown..."));
+        self.core().log.noticef(format_args!("Initiating Shutdown..."));
         // Before closing connections, so that subscribers still receive the shutdown event.
-        if let Some(system) = self.system() {
+        if let Some(system) = self.services().system() {
             system.shut_down();
         }
         self.close_mqtt_clients();
         self.hand_over_leadership();
         self.close_monitoring();
-        self.hash_pool.stop();
-        for staple in self.all_tls().iter().filter_map(|tls| tls.staple.as_ref()) {
+        self.core().hash_pool.stop();
+        for staple in self.connections().all_tls().iter().filter_map(|tls| tls.staple.as_ref()) {
             staple.stop();
         }
-        self.ocsp.stop();
-        self.account_registry().expiry().end();
-        if let Some(cluster) = self.cluster() {
+        self.connections().ocsp.stop();
+        self.core().account_registry().expiry().end();
+        if let Some(cluster) = self.connections().cluster() {
             cluster.stop();
         }
-        if let Some(leafnodes) = self.leafnodes() {
+        if let Some(leafnodes) = self.connections().leafnodes() {
             leafnodes.stop();
         }
-        if let Some(gateways) = self.gateways() {
+        if let Some(gateways) = self.connections().gateways() {
             gateways.stop();
         }
         // Stop services while connections are still open: JetStream notifies waiting pull requests.
-        self.stop_jetstream();
-        self.lifetime.close_inboxes();
-        self.reactors.notify_all(|| Message::Shutdown);
-        self.lifetime.join_threads();
-        self.log.noticef(format_args!("Server Exiting.."));
-        self.lifetime.end_shutdown();
+        self.services().stop_jetstream();
+        self.core().lifetime.close_inboxes();
+        self.connections().reactors.notify_all(|| Message::Shutdown);
+        self.core().lifetime.join_threads();
+        self.core().log.noticef(format_args!("Server Exiting.."));
+        self.core().lifetime.end_shutdown();
     }
 
     /// Closes the MQTT connections while JetStream and links can still take their wills.
     fn close_mqtt_clients(&self) {
-        let Some(idle) = self.mqtt().map(|mqtt| mqtt.stop()) else { return };
-        for client in self.clients() {
+        let Some(idle) = self.connections().mqtt().map(|mqtt| mqtt.stop()) else { return };
+        for client in self.core().clients() {
             if matches!(client.kind, ConnectionType::Mqtt | ConnectionType::MqttWs) {
-                self.close_client(&client, ClosedState::ServerShutdown);
+                self.core().close_client(&client, ClosedState::ServerShutdown);
             }
         }
         // JetStream may be out of reach.
@@ -62,41 +62,43 @@ impl Server {
     }
 
     fn hand_over_leadership(&self) {
-        if let Some(jetstream) = self.jetstream() {
+        if let Some(jetstream) = self.services().jetstream() {
             jetstream.hand_over_leadership();
         }
     }
 
     /// Waits until shutdown is complete.
     pub fn wait_for_shutdown(&self) {
-        self.lifetime.wait_for_shutdown();
+        self.core().lifetime.wait_for_shutdown();
     }
 
     /// Enters lame duck mode: no new clients, the present ones are told and then closed one by one
     /// within the configured time, and the server shuts down. Blocks until done.
     pub fn lame_duck_shutdown(self: &Arc<Server>) {
-        if !self.lifetime.begin_lame_duck() {
+        if !self.core().lifetime.begin_lame_duck() {
             return;
         }
-        self.log.noticef(format_args!("Entering lame duck mode, stop accepting new clients"));
-        let options = self.options();
-        if let Some(system) = self.system() {
+        self.core()
+            .log
+            .noticef(format_args!("Entering lame duck mode, stop accepting new clients"));
+        let options = self.core().options();
+        if let Some(system) = self.services().system() {
             system.lame_duck();
         }
-        self.reactors.notify_all(|| Message::LameDuck);
+        self.connections().reactors.notify_all(|| Message::LameDuck);
         // Do this first, so that the server leads no group if it is killed after a short grace period.
         self.hand_over_leadership();
-        if let Some(cluster) = self.cluster() {
-            cluster.lame_duck(self);
+        if let Some(cluster) = self.connections().cluster() {
+            cluster.lame_duck(self.connections());
         }
-        if self.client_count() == 0 {
+        if self.core().client_count() == 0 {
             return self.shutdown();
         }
-        if self.lifetime.sleep_unless_stopped(options.lame_duck_grace_period) {
+        if self.core().lifetime.sleep_unless_stopped(options.lame_duck_grace_period) {
             return;
         }
-        self.log.noticef(format_args!("Closing existing clients"));
-        let mut clients = self.clients();
+        self.core().log.noticef(format_args!("Closing existing clients"));
+        let mut clients = self.core().clients();
         let budget = match options.lame_duck_duration.checked_sub(options.lame_duck_grace_period) {
             Some(d) if !d.is_zero() => d,
             _ => Duration::from_secs(1),
@@ -112,11 +114,11 @@ impl Server {
         while !clients.is_empty() {
             let at = clients.len().saturating_sub(batch.max(1));
             for client in clients.drain(at..) {
-                self.close_client(&client, ClosedState::ServerShutdown);
+                self.core().close_client(&client, ClosedState::ServerShutdown);
             }
-            let pause = (interval_ns / 2).max(self.random_below(interval_ns));
+            let pause = (interval_ns / 2).max(self.core().random_below(interval_ns));
             if !clients.is_empty()
-                && self.lifetime.sleep_unless_stopped(Duration::from_nanos(pause))
+                && self.core().lifetime.sleep_unless_stopped(Duration::from_nanos(pause))
             {
                 return;
             }
@@ -125,10 +127,10 @@ impl Server {
     }
 
     pub(super) fn close_monitoring(&self) {
-        if let Some(port) = self.profiling.get() {
+        if let Some(port) = self.services().profiling.get() {
             port.close();
         }
-        if let Some(port) = self.monitor.port.get() {
+        if let Some(port) = self.services().monitor.port.get() {
             port.close();
         }
     }

@@ -8,9 +8,9 @@ use super::profile;
 use super::system::System;
 use crate::connections::server::ServerConnections;
 use crate::core::internal::CommandQueue;
+use crate::core::server::ServerCore;
 use parking_lot::RwLock;
 use std::net::SocketAddr;
-use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 /// Reloads the configuration; the error is the text for the operator.
@@ -33,14 +33,6 @@ pub struct ServerServices {
     pub(crate) reload: OnceLock<Reload>,
 }
 
-impl Deref for ServerServices {
-    type Target = Arc<ServerConnections>;
-
-    fn deref(&self) -> &Arc<ServerConnections> {
-        &self.connections
-    }
-}
-
 impl ServerServices {
     /// No service runs yet.
     pub fn new(connections: Arc<ServerConnections>) -> Arc<ServerServices> {
@@ -53,14 +45,14 @@ impl ServerServices {
             account_loader: OnceLock::new(),
             reload: OnceLock::new(),
         });
-        let _ = server.hooks.callouts.set(Box::new(CalloutThread::default()));
+        let _ = server.core().hooks.callouts.set(Box::new(CalloutThread::default()));
         let services = Arc::downgrade(&server);
-        let _ = server.has_jetstream.set(Box::new(move |account| {
+        let _ = server.connections().has_jetstream.set(Box::new(move |account| {
             let jetstream = services.upgrade().and_then(|services| services.jetstream());
             jetstream.is_some_and(|jetstream| jetstream.accounts().with_streams.contains(account))
         }));
         let services = Arc::downgrade(&server);
-        let _ = server.on_hub_event.set(Box::new(move |event| {
+        let _ = server.connections().on_hub_event.set(Box::new(move |event| {
             if let Some(jetstream) = services.upgrade().and_then(|services| services.jetstream()) {
                 jetstream.hub_event(event);
             }
@@ -68,7 +60,12 @@ impl ServerServices {
         server
     }
 
-    /// The layer below.
+    /// The core layer.
+    pub fn core(&self) -> &Arc<ServerCore> {
+        self.connections.core()
+    }
+
+    /// The connections layer.
     pub fn connections(&self) -> &Arc<ServerConnections> {
         &self.connections
     }
@@ -106,7 +103,7 @@ impl ServerServices {
         let Some(handle) = jetstream::start(self)? else { return Ok(()) };
         let domain = handle.settings().domain.clone().unwrap_or_default();
         *self.jetstream.write() = Some(handle);
-        self.change_info(|info| (info.jetstream, info.domain) = (true, domain));
+        self.core().change_info(|info| (info.jetstream, info.domain) = (true, domain));
         Ok(())
     }
 
@@ -114,10 +111,10 @@ impl ServerServices {
     pub(crate) fn stop_jetstream(&self) {
         let handle = self.jetstream.write().take();
         if let Some(handle) = handle {
-            self.log.noticef(format_args!("Initiating JetStream Shutdown..."));
+            self.core().log.noticef(format_args!("Initiating JetStream Shutdown..."));
             handle.stop();
-            self.log.noticef(format_args!("JetStream Shutdown"));
-            self.change_info(|info| info.jetstream = false);
+            self.core().log.noticef(format_args!("JetStream Shutdown"));
+            self.core().change_info(|info| info.jetstream = false);
         }
     }
 

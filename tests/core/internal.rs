@@ -57,20 +57,20 @@ impl Running {
     }
 
     fn connect(&self, options: &str) -> Wire {
-        let mut wire = Wire::open(self.0.address().expect("it listens"));
+        let mut wire = Wire::open(self.0.core().address().expect("it listens"));
         wire.send(format!("CONNECT {{\"verbose\":false,{options}}}\r\n"));
         wire.sync();
         wire
     }
 
     fn account(&self, name: &str) -> Arc<Account> {
-        self.0.account(name).expect("the account")
+        self.0.core().account(name).expect("the account")
     }
 
     /// Starts a service that answers with what it was asked, behind what it knows of who asks.
     fn echo(&self, account: &Arc<Account>, subject: &str) {
         let inbox = Inbox::new();
-        let client = Client::new(&self.0, Kind::System, account, &inbox);
+        let client = Client::new(self.0.core(), Kind::System, account, &inbox);
         client.subscribe(subject.as_bytes(), None, 1).expect("subscribes");
         let run = move |mut context: internal::Context| {
             while context.wait(None) != Wake::Closed {
@@ -86,14 +86,14 @@ impl Running {
                 }
             }
         };
-        internal::spawn(&self.0, "echo", inbox, run).expect("a thread");
+        internal::spawn(self.0.core(), "echo", inbox, run).expect("a thread");
     }
 }
 
 #[test]
 fn an_internal_service_answers_requests_of_clients() {
     let server = Running::start("");
-    server.echo(server.0.global_account(), "echo.*");
+    server.echo(server.0.core().global_account(), "echo.*");
     let mut wire = server.connect(r#""headers":true,"no_responders":true"#);
     wire.send("SUB inbox 1\r\nPUB echo.a inbox 5\r\nhello\r\nPUB echo.b inbox 0\r\n\r\n");
     wire.expect("MSG inbox 1 5\r\nhello\r\nMSG inbox 1 0\r\n\r\n");
@@ -128,7 +128,7 @@ fn an_imported_stream_reaches_internal_subscribers() {
     );
     let account = server.account("B");
     let inbox = Inbox::new();
-    let client = Client::new(&server.0, Kind::JetStream, &account, &inbox);
+    let client = Client::new(server.0.core(), Kind::JetStream, &account, &inbox);
     let before = server.account("A").sublist().count();
     let interest = client.subscribe(b"a.news.>", None, 1).expect("subscribes");
     let mut wire = server.connect(r#""user":"a","pass":"p""#);
@@ -148,8 +148,8 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
     const SIZE: usize = 1024;
     let server = Running::start("");
     let inbox = Inbox::new();
-    let account = server.0.global_account();
-    let client = Client::new(&server.0, Kind::JetStream, account, &inbox);
+    let account = server.0.core().global_account();
+    let client = Client::new(server.0.core(), Kind::JetStream, account, &inbox);
     client.subscribe(b"in", None, 1).expect("subscribes");
     let mail = Arc::new(CommandQueue::new(inbox.clone()));
     let (started, total) = (mail.clone(), Arc::new(std::sync::Mutex::new((0, 0))));
@@ -175,7 +175,7 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
     };
     // The test's own thread handle, so that it can be unparked.
     let (send, receive) = std::sync::mpsc::channel();
-    internal::spawn(&server.0, "slow", inbox.clone(), move |context| {
+    internal::spawn(server.0.core(), "slow", inbox.clone(), move |context| {
         send.send(std::thread::current()).expect("the test waits");
         run(context);
     })
@@ -234,7 +234,7 @@ fn traced_requests_leave_no_response_expected() {
             assert_eq!(asks.message().0, "MSG inbox 2 2");
         }
         service.sync();
-        for account in server.0.accounts() {
+        for account in server.0.core().accounts() {
             let empty = account.existing_responses().is_none_or(|responses| responses.is_empty());
             assert!(empty, "{}", account.name);
         }
@@ -266,7 +266,7 @@ fn statistics_count_slow_and_stale_connections_by_kind() {
         let stats = ask(subject);
         assert!(keys.iter().all(|key| stats.get(key).is_none()), "{stats}");
     }
-    let stats = &server.0.stats;
+    let stats = &server.0.core().stats;
     for counters in [&stats.slow_consumers, &stats.stale_connections] {
         let all = [&counters.clients, &counters.routes, &counters.gateways, &counters.leafs];
         for (counter, value) in all.into_iter().zip(1..) {

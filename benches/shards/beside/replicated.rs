@@ -20,7 +20,7 @@ fn measure(
     work: impl FnOnce() -> Fallible<()>,
 ) -> Fallible<()> {
     let take_longest = || {
-        let handles = servers.iter().filter_map(|server| server.jetstream());
+        let handles = servers.iter().filter_map(|server| server.services().jetstream());
         handles
             .map(|handle| handle.take_longest_step())
             .fold(LongestStep::default(), LongestStep::max)
@@ -54,7 +54,7 @@ fn patiently(mut attempt: impl FnMut() -> Fallible<()>) -> Fallible<()> {
 
 fn await_health(servers: &[Arc<Server>]) -> Fallible<()> {
     servers.iter().try_for_each(|server| {
-        patiently(|| match healthz(server, &HealthzOptions::default()) {
+        patiently(|| match healthz(server.services(), &HealthzOptions::default()) {
             (_, health) if health.status == "ok" => Ok(()),
             (_, health) => Err(health.error.into()),
         })
@@ -64,7 +64,7 @@ fn await_health(servers: &[Arc<Server>]) -> Fallible<()> {
 fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallible<()> {
     let then_wait = |done: Fallible<()>| done.map(|()| std::thread::sleep(idle));
     await_health(servers)?;
-    let account = servers[0].account("BULK").ok_or("no account")?;
+    let account = servers[0].core().account("BULK").ok_or("no account")?;
     let mut bulk = Publisher::new(&servers[0], &account, LARGE)?;
     // A reply can overtake the subscriptions of the server that sent it.
     let await_interest = |subject: &str| {

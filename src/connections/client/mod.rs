@@ -149,13 +149,13 @@ impl Client {
         cookies: Option<Box<Cookies>>,
         io: &mut Io<'_>,
     ) -> Client {
-        let account = server.global_account().clone();
+        let account = server.core().global_account().clone();
         shared.debug(format_args!("Client connection created"));
         shared.update_details(|d| d.account.clone_from(&account.name));
         // At this point a full account is not an error: authentication decides.
         let _ = account.add_client(shared.cid);
-        let authenticator = server.authenticator();
-        let nonce = if authenticator.needs_nonce() { server.nonce() } else { String::new() };
+        let authenticator = server.core().authenticator();
+        let nonce = if authenticator.needs_nonce() { server.core().nonce() } else { String::new() };
         let mut client = Client {
             server,
             limits: Limits {
@@ -495,7 +495,7 @@ impl Client {
                 server.write_info(io.reply(), &self.shared, &mut |info| {
                     info.connect_info = true;
                     info.remote_account.clone_from(&account.name);
-                    info.acc_is_sys = server.is_system_account(account);
+                    info.acc_is_sys = server.core().is_system_account(account);
                     info.max_payload = i32::try_from(max_payload).unwrap_or(-1);
                 });
             }

@@ -16,6 +16,7 @@ use crate::core::account::Account;
 use crate::core::account::interest::Follower;
 use crate::core::delivery::Kind;
 use crate::core::peers::{LinkLimits, LinkLog};
+use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
@@ -105,7 +106,7 @@ impl InterestSender {
             ChangedAccounts { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         InterestSender {
             changed: Arc::new(changed),
-            limits: LinkLimits::new(server),
+            limits: LinkLimits::new(server.core()),
             log: link.log.clone(),
             sends_weights: link.kind() != Kind::Gateway,
             followed: HashMap::new(),
@@ -120,7 +121,7 @@ impl InterestSender {
     pub fn follow(&mut self, account: &Arc<Account>) -> bool {
         if !account.definition().service_exports.is_empty() {
             // The first request must not overtake the interest in its reply.
-            account.responses(self.changed.server.random_below(u64::MAX));
+            account.responses(self.changed.server.core().random_below(u64::MAX));
         }
         if self.followed.contains_key(&account.id) {
             return false;
@@ -136,7 +137,7 @@ impl InterestSender {
     /// new.
     pub fn follow_all(
         &mut self,
-        server: &ServerConnections,
+        server: &ServerCore,
         wanted: impl Fn(&Account) -> bool,
         mut begins: impl FnMut(&Account),
     ) {

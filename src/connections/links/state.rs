@@ -74,7 +74,7 @@ impl AccountTraffic {
     /// Adds the accumulated traffic to the shared counters, at the end of a read.
     pub fn settle(&mut self, fanout: &mut Fanout, link: &LinkState) {
         self.settle_account(fanout, link);
-        link.server.stats.client_traffic.add(&std::mem::take(&mut self.delivered));
+        link.server.core().stats.client_traffic.add(&std::mem::take(&mut self.delivered));
     }
 
     fn settle_account(&mut self, fanout: &mut Fanout, link: &LinkState) {
@@ -172,15 +172,15 @@ impl LinkState {
         (interval, max): (Duration, i64),
         is_accepted: bool,
     ) -> LinkState {
-        let id = server.next_cid();
+        let id = server.core().next_cid();
         let (named, syntax) = match kind {
             Kind::Gateway => (ConnectionKind::Gateway, LinkKind::Gateway),
             Kind::Leaf => (ConnectionKind::Leaf, LinkKind::Leaf),
             _ => (ConnectionKind::Router, LinkKind::Route),
         };
-        let line = u32::try_from(server.options().max_control_line).unwrap_or(0);
+        let line = u32::try_from(server.core().options().max_control_line).unwrap_or(0);
         let rules = Rules::new(syntax, link_control_line_limit(line));
-        let share = server.random_below(1000) as f64 / 1000.0;
+        let share = server.core().random_below(1000) as f64 / 1000.0;
         let max = u32::try_from(max).unwrap_or(0);
         LinkState {
             log: LinkLog::new(server.core().clone(), ConnectionLabel::new(named, peer, None, id)),
@@ -324,7 +324,7 @@ impl LinkState {
     pub fn new_link(&self, io: &Io<'_>, shown: Shown) -> Link {
         Link {
             log: self.log.clone(),
-            limits: LinkLimits::new(&self.server),
+            limits: LinkLimits::new(self.server.core()),
             kind: self.kind,
             id: self.id,
             reactor: self.reactor,
@@ -358,7 +358,7 @@ impl LinkState {
     pub fn register(&mut self, io: &mut Io<'_>, link: &Arc<Link>) {
         // The handshake took about one round trip, which is all that is known until the first PONG.
         link.shown.set_round_trip(self.heart.round_trip().unwrap_or(self.started.elapsed()));
-        self.server.links.add(link.clone());
+        self.server.core().links.add(link.clone());
         self.link = Some(link.clone());
         self.input_budget.set(u64::MAX);
         self.start_pings(io);
@@ -440,7 +440,7 @@ impl LinkState {
                 self.send(io, encode::PING);
             }
             Beat::Stale => {
-                self.server.stats.stale_connections.count(self.kind);
+                self.server.core().stats.stale_connections.count(self.kind);
                 self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
                 self.send_error(io, "Stale Connection");
                 return self.close(io, ClosedState::StaleConnection);
@@ -473,8 +473,8 @@ impl LinkState {
             Check::Slow(hashed) => hashed,
         };
         let (server, reactor, token) = (self.server.clone(), self.reactor, io.egress().token());
-        let notify = move |notice| server.notify(reactor, token, notice);
-        self.server.hash_pool.check_peer(
+        let notify = move |notice| server.core().notify(reactor, token, notice);
+        self.server.core().hash_pool.check_peer(
             self.peer.ip(),
             self.id,
             io.egress().clone(),
@@ -494,7 +494,7 @@ impl LinkState {
 
     /// Counts the traffic of one read and records the peer's current number of subscriptions.
     pub fn count(&self, received: &TrafficBatch, subscriptions: usize) {
-        self.server.stats.link_traffic.add(received);
+        self.server.core().stats.link_traffic.add(received);
         if let Some(link) = &self.link {
             let shown = &link.shown;
             shown.active();
@@ -547,7 +547,7 @@ impl LinkState {
         chunks: usize,
         progress: bool,
     ) -> DeadlineAction {
-        let options = self.server.options();
+        let options = self.server.core().options();
         let configured = match self.kind {
             Kind::Gateway => options.gateway.write_timeout,
             Kind::Leaf => options.leafnode.write_timeout,
@@ -556,7 +556,7 @@ impl LinkState {
         let state = if std::mem::replace(&mut self.is_slow, true) {
             "State"
         } else {
-            self.server.stats.slow_consumers.count(self.kind);
+            self.server.core().stats.slow_consumers.count(self.kind);
             "Detected"
         };
         self.log(
@@ -604,7 +604,7 @@ impl LinkState {
             Cause::SlowConsumerPending => ClosedState::SlowConsumerPendingBytes,
             Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
         });
-        self.server.hash_pool.forget(self.peer.ip(), self.id);
+        self.server.core().hash_pool.forget(self.peer.ip(), self.id);
         let link = self.link.take();
         let name = link.as_ref().map_or("", |link| &link.shown.server_name);
         let remote = match (name, &self.host) {
@@ -615,7 +615,7 @@ impl LinkState {
         let (title, text) = (self.title(), reason.text());
         self.log(Level::Notice, format_args!("{title} connection closed: {text}{remote}"));
         if let Some(link) = link {
-            self.server.links.remove(link.id);
+            self.server.core().links.remove(link.id);
         }
         self.server.reactors.release(self.reactor);
         reason

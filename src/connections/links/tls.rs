@@ -100,7 +100,7 @@ impl LinkTls {
         let mut accepting = LinkTls::accepting(server, tls, all)?;
         let staples = accepting.staples();
         if staples {
-            server.log.warnf(format_args!("{kind} TLS: {NO_STAPLE_WHEN_DIALING}"));
+            server.core().log.warnf(format_args!("{kind} TLS: {NO_STAPLE_WHEN_DIALING}"));
             let ocsp_peer = Some(OcspPeerOptions { verify: true, ..OcspPeerOptions::default() });
             accepting = LinkTls::accepting(server, &TlsOptions { ocsp_peer, ..tls.clone() }, all)?;
         }
@@ -149,7 +149,7 @@ impl LinkTls {
             return Err(error.clone());
         }
         for warning in &made.warnings {
-            server.log.warnf(format_args!("{warning}"));
+            server.core().log.warnf(format_args!("{warning}"));
         }
         let pinned = tls.pinned_certs.clone();
         Ok(LinkTls {

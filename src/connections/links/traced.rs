@@ -33,7 +33,7 @@ impl LinkState {
         may_publish: impl FnOnce(&[u8]) -> bool,
         share: Share<'_>,
     ) {
-        let server = &self.server;
+        let server = self.server.core();
         let header = message.payload_crlf.get(..message.header_len).unwrap_or_default();
         let link = self.link.as_ref().filter(|_| server.events().is_some());
         let Some(link) = link else {

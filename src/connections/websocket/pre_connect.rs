@@ -80,7 +80,7 @@ impl PreConnect {
             deadline: io.now,
             server,
         };
-        if opening.server.settings().proxy_protocol {
+        if opening.server.core().settings().proxy_protocol {
             opening.enter(io, Stage::Proxy(proxy::Decoder::new()), PROXY_TIMEOUT_MS);
         } else {
             opening.greet(io);
@@ -103,7 +103,7 @@ impl PreConnect {
 
     /// Logs an error with the prefix that the reference's HTTP server uses.
     fn report(&self, text: fmt::Arguments<'_>) {
-        self.server.log.errorf(format_args!("websocket: {text}"));
+        self.server.core().log.errorf(format_args!("websocket: {text}"));
     }
 
     fn handshake_failed(&self, reason: &str) {
@@ -119,7 +119,7 @@ impl PreConnect {
 
     fn say_refused(&self, reason: &str) {
         let peer = self.peer;
-        self.server.log.errorf(format_args!("{peer} - websocket handshake error: {reason}"));
+        self.server.core().log.errorf(format_args!("{peer} - websocket handshake error: {reason}"));
     }
 
     /// Handles received bytes. Returns an [`Upgrade`] once the request is accepted.
@@ -163,6 +163,7 @@ impl PreConnect {
     fn warn_proxy(&self, error: &str) {
         let peer = self.peer;
         self.server
+            .core()
             .log
             .warnf(format_args!("Error reading PROXY protocol header from {peer}: {error}"));
     }
@@ -227,7 +228,10 @@ impl PreConnect {
         if upgrade.protocol == Protocol::Leafnode && acceptor.is_none() {
             // As the reference does, accept the upgrade and only then close for lack of a leafnode port.
             io.reply().extend_from_slice(&upgrade.response);
-            self.server.log.errorf(format_args!("Not configured to accept leaf node connections"));
+            self.server
+                .core()
+                .log
+                .errorf(format_args!("Not configured to accept leaf node connections"));
             self.stage = Stage::Refused;
             io.close(true);
             return None;

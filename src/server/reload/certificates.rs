@@ -23,15 +23,17 @@ impl CertificateFiles {
     /// Loads new certificates, keys and CAs if the files have changed since the last call. Unusable files are
     /// logged once, and the old certificates stay in use.
     pub fn follow(&mut self, server: &Arc<Server>) {
-        let now: Vec<Stamp> = blocks(&server.options()).flat_map(files).map(stamp).collect();
+        let now: Vec<Stamp> = blocks(&server.core().options()).flat_map(files).map(stamp).collect();
         if now == self.seen {
             return;
         }
         self.seen = now;
         match renew(server) {
             Ok(false) => {}
-            Ok(true) => server.log.noticef(format_args!("Reloaded: certificates have changed")),
-            Err(error) => server.log.warnf(format_args!(
+            Ok(true) => {
+                server.core().log.noticef(format_args!("Reloaded: certificates have changed"))
+            }
+            Err(error) => server.core().log.warnf(format_args!(
                 "Certificates have changed but cannot be used, the old ones stay: {error}"
             )),
         }
@@ -66,7 +68,7 @@ fn stamp(file: &str) -> Stamp {
 /// Reads the files again and applies them. Returns whether their content changed.
 fn renew(server: &Arc<Server>) -> Result<bool, String> {
     let _one_at_a_time = server.begin_reload();
-    let old = server.options();
+    let old = server.core().options();
     let mut new = Options::clone(&old);
     for tls in [&mut new.tls, &mut new.websocket.tls, &mut new.mqtt.tls, &mut new.http_gateway.tls]
         .into_iter()
@@ -82,25 +84,25 @@ fn renew(server: &Arc<Server>) -> Result<bool, String> {
     }
     // Keep an unchanged configuration, so that TLS sessions can be resumed.
     let tls = match new.tls == old.tls {
-        true => server.tls(),
-        false => make_tls(server, new.tls.as_ref(), &new)?,
+        true => server.connections().tls(),
+        false => make_tls(server.connections(), new.tls.as_ref(), &new)?,
     };
     let websocket_tls = made_websocket_tls(server, &old, &new)?;
     let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
     let http_tls = made_http_tls(server, &old, &new)?;
     let links_changed = link_blocks(&old).ne(link_blocks(&new));
-    let links_tls = links_changed.then(|| LinksTls::new(server, &new)).transpose()?;
-    let before = server.all_tls();
+    let links_tls = links_changed.then(|| LinksTls::new(server.connections(), &new)).transpose()?;
+    let before = server.connections().all_tls();
     server.replace(Replacement {
         options: Arc::new(new),
         tls,
         websocket_tls,
         mqtt_tls,
         http_tls,
-        authenticator: server.authenticator(),
+        authenticator: server.core().authenticator(),
     });
     if let Some(tls) = links_tls {
-        tls.apply(server, &server.options());
+        tls.apply(server.connections(), &server.core().options());
     }
     restart_ocsp(server, &before);
     Ok(true)

@@ -31,7 +31,9 @@ use crate::connections::links::gateway::manager::GatewayTls;
 use crate::connections::links::leafnode::manager::LeafTls;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::Reloaded;
+use crate::connections::server::ServerConnections;
 use crate::core::auth::Authenticator;
+use crate::core::server::ServerCore;
 use crate::server::startup::log_options;
 use crate::server::{Replacement, Server};
 use crate::services::operator::resolver::Resolver;
@@ -58,22 +60,22 @@ pub(super) fn reload_from(
     load: impl FnOnce() -> Result<Options, String>,
 ) -> Result<(), String> {
     let _one_at_a_time = server.begin_reload();
-    if server.lifetime.is_shutting_down() {
+    if server.core().lifetime.is_shutting_down() {
         return Err("the server is shutting down".to_owned());
     }
-    let old = server.options();
+    let old = server.core().options();
     let mut new = load()?;
     if !new.jetstream.enabled {
         // Keep this non-reloadable value for when JetStream is enabled again.
         new.jetstream.max_concurrent_io = old.jetstream.max_concurrent_io;
     }
     let running = Running {
-        port: server.address().map_or(0, |a| a.port()),
-        jetstream: server.jetstream().is_some(),
+        port: server.core().address().map_or(0, |a| a.port()),
+        jetstream: server.services().jetstream().is_some(),
     };
     let changes = compare(&old, &new, running)?;
     let log = if changes.iter().any(Change::concerns_log) {
-        Some(server.log.open(&log_options(&new)).map_err(|e| e.to_string())?)
+        Some(server.core().log.open(&log_options(&new)).map_err(|e| e.to_string())?)
     } else {
         None
     };
@@ -81,7 +83,7 @@ pub(super) fn reload_from(
     let websocket_tls = made_websocket_tls(server, &old, &new)?;
     let mqtt_tls = made_mqtt_tls(server, &old, &new)?;
     let http_tls = made_http_tls(server, &old, &new)?;
-    let links_tls = LinksTls::new(server, &new)?;
+    let links_tls = LinksTls::new(server.connections(), &new)?;
     let resolver = if old.account_resolver != new.account_resolver
         || old.account_resolver_tls != new.account_resolver_tls
     {
@@ -90,16 +92,17 @@ pub(super) fn reload_from(
         None
     };
     if resolver.is_none() {
-        fetch_pinned_accounts(server, &old, &new)?;
+        fetch_pinned_accounts(server.core(), &old, &new)?;
     }
-    server.configure_accounts(&new)?;
+    server.core().configure_accounts(&new)?;
     let new = Arc::new(new);
     let authenticator = {
-        let account = |name: Option<&str>| server.account_or_global(name);
-        Authenticator::new(&new, account, server.internal_user()).following(&server.authenticator())
+        let account = |name: Option<&str>| server.core().account_or_global(name);
+        Authenticator::new(&new, account, server.core().internal_user())
+            .following(&server.core().authenticator())
     };
     // From here on nothing fails.
-    let before = server.all_tls();
+    let before = server.connections().all_tls();
     server.replace(Replacement {
         options: new.clone(),
         tls,
@@ -112,68 +115,68 @@ pub(super) fn reload_from(
         apply(server, change, &old, &new);
     }
     for setting in new.without_effect.iter().filter(|new| !old.without_effect.contains(new)) {
-        server.log.warnf(format_args!("{setting}"));
+        server.core().log.warnf(format_args!("{setting}"));
     }
-    links_tls.apply(server, &new);
-    if server.leafnodes().is_none()
+    links_tls.apply(server.connections(), &new);
+    if server.connections().leafnodes().is_none()
         && !new.leafnode.remotes.is_empty()
         && let Err(error) = server.become_leafnode(&new)
     {
-        server.log.errorf(format_args!("{error}"));
+        server.core().log.errorf(format_args!("{error}"));
     }
-    if server.cluster().is_some() {
+    if server.connections().cluster().is_some() {
         let insecure =
             |options: &Options| options.cluster.tls.as_ref().is_some_and(|tls| tls.insecure);
         server.warn_of_insecure_links("routes", insecure(&new) && !insecure(&old));
     }
     restart_ocsp(server, &before);
     if let Some(log) = log {
-        server.log.install_opened(log);
+        server.core().log.install_opened(log);
     }
     for change in &changes {
         match change {
             Change::JetStream(true) => {
-                server.log.noticef(format_args!("Restarting JetStream"));
+                server.core().log.noticef(format_args!("Restarting JetStream"));
                 if let Err(e) = server.start_jetstream() {
-                    server.log.warnf(format_args!("{e}"));
+                    server.core().log.warnf(format_args!("{e}"));
                 }
             }
-            Change::JetStream(false) => server.stop_jetstream(),
+            Change::JetStream(false) => server.services().stop_jetstream(),
             _ => {}
         }
     }
-    for error in server.authenticator().errors() {
-        server.log.errorf(format_args!("{error}"));
+    for error in server.core().authenticator().errors() {
+        server.core().log.errorf(format_args!("{error}"));
     }
     let untrusted = changes.iter().find_map(|change| match change {
         Change::Proxies { removed, .. } => Some(removed.clone()),
         _ => None,
     });
     let untrusted_proxies = untrusted.unwrap_or_default();
-    server.reload_claims(&new.resolver_preload, resolver);
-    server.reload_connections(Reloaded { untrusted_proxies });
-    for account in server.accounts() {
-        server.expel_over_limit(&account);
+    server.services().reload_claims(&new.resolver_preload, resolver);
+    server.connections().reload_connections(Reloaded { untrusted_proxies });
+    for account in server.core().accounts() {
+        server.core().expel_over_limit(&account);
     }
     if changes.iter().any(|c| matches!(c, Change::Tags | Change::Metadata))
-        && let Some(system) = server.system()
+        && let Some(system) = server.services().system()
     {
         system.send_stats();
     }
-    server.set_configured(SystemTime::now());
+    server.core().set_configured(SystemTime::now());
     let digest = if new.config_digest.is_empty() {
         String::new()
     } else {
         format!("({})", new.config_digest)
     };
-    server.log.noticef(format_args!("Reloaded server configuration {digest}"));
+    server.core().log.noticef(format_args!("Reloaded server configuration {digest}"));
     Ok(())
 }
 
 /// The options that the server would start with now.
 fn load(server: &Server) -> Result<Options, String> {
     let without_file = "can only reload config when a file is provided using -c or --config";
-    if server.options().config_file.is_empty() {
+    if server.core().options().config_file.is_empty() {
         return Err(without_file.to_owned());
     }
     let launch = server.launch().ok_or(without_file)?;
@@ -184,7 +187,7 @@ fn load(server: &Server) -> Result<Options, String> {
 }
 
 /// Refuses a dedicated route for an account that the resolver does not know.
-fn fetch_pinned_accounts(server: &Server, old: &Options, new: &Options) -> Result<(), String> {
+fn fetch_pinned_accounts(server: &ServerCore, old: &Options, new: &Options) -> Result<(), String> {
     const MAX_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
     let is_new = |name: &&String| {
         !old.cluster.pinned_accounts.contains(name)
@@ -212,7 +215,7 @@ struct LinksTls {
 }
 
 impl LinksTls {
-    fn new(server: &Arc<Server>, options: &Options) -> Result<LinksTls, String> {
+    fn new(server: &Arc<ServerConnections>, options: &Options) -> Result<LinksTls, String> {
         let cluster = match (server.cluster(), &options.cluster.tls) {
             (Some(cluster), Some(tls)) => {
                 let tls = LinkTls::new(server, "Router", tls, options, &options.routes)?;
@@ -226,7 +229,7 @@ impl LinksTls {
     }
 
     /// Reconfigures the links with these certificates and the rest of their options.
-    fn apply(self, server: &Arc<Server>, options: &Options) {
+    fn apply(self, server: &Arc<ServerConnections>, options: &Options) {
         if let (Some(gateways), Some(tls)) = (server.gateways(), self.gateways) {
             gateways.set_tls(tls);
         }
@@ -245,16 +248,16 @@ fn restart_ocsp(server: &Arc<Server>, before: &[Arc<ServerTls>]) {
         let is_new = |tls: &&Arc<ServerTls>| !known.iter().any(|other| Arc::ptr_eq(other, tls));
         all.iter().filter(is_new).cloned().collect()
     };
-    let now = server.all_tls();
+    let now = server.connections().all_tls();
     for staple in without(before, &now).iter().filter_map(|tls| tls.staple.as_ref()) {
         staple.stop();
     }
     let new = without(&now, before);
     for error in new.iter().filter_map(|tls| tls.staple_error.as_ref()) {
-        server.log.warnf(format_args!("Can't restart OCSP features: {error}"));
+        server.core().log.warnf(format_args!("Can't restart OCSP features: {error}"));
     }
     server.start_staples(&new);
-    server.restart_ocsp_cache();
+    server.connections().restart_ocsp_cache();
 }
 
 /// Returns the client port's TLS configuration after the reload. An unchanged one is kept, so that sessions can be
@@ -274,11 +277,11 @@ fn made_tls(
                 | Change::TlsHandshakeFirstFallback
         )
     };
-    let stapled = is_stapled(server.tls(), old, new);
+    let stapled = is_stapled(server.connections().tls(), old, new);
     if old.tls.is_some() == new.tls.is_some() && !changes.iter().any(changed) && !stapled {
-        return Ok(server.tls());
+        return Ok(server.connections().tls());
     }
-    make_tls(server, new.tls.as_ref(), new)
+    make_tls(server.connections(), new.tls.as_ref(), new)
 }
 
 /// Like `made_tls`, for the WebSocket port.
@@ -287,11 +290,11 @@ fn made_websocket_tls(
     old: &Options,
     new: &Options,
 ) -> Result<Option<Arc<ServerTls>>, String> {
-    let Some(port) = server.websocket() else { return Ok(None) };
+    let Some(port) = server.connections().websocket() else { return Ok(None) };
     if old.websocket.tls == new.websocket.tls && !is_stapled(port.tls(), old, new) {
         return Ok(port.tls());
     }
-    make_tls(server, new.websocket.tls.as_ref(), new)
+    make_tls(server.connections(), new.websocket.tls.as_ref(), new)
 }
 
 /// Like `made_tls`, for the MQTT port.
@@ -300,11 +303,11 @@ fn made_mqtt_tls(
     old: &Options,
     new: &Options,
 ) -> Result<Option<Arc<ServerTls>>, String> {
-    let Some(hub) = server.mqtt() else { return Ok(None) };
+    let Some(hub) = server.connections().mqtt() else { return Ok(None) };
     if old.mqtt.tls == new.mqtt.tls && !is_stapled(hub.tls(), old, new) {
         return Ok(hub.tls());
     }
-    make_tls(server, new.mqtt.tls.as_ref(), new)
+    make_tls(server.connections(), new.mqtt.tls.as_ref(), new)
 }
 
 /// Like `made_tls`, for the HTTP gateway.
@@ -313,11 +316,11 @@ fn made_http_tls(
     old: &Options,
     new: &Options,
 ) -> Result<Option<Arc<ServerTls>>, String> {
-    let tls = server.tls_for(ConnectionType::Http);
+    let tls = server.connections().tls_for(ConnectionType::Http);
     if old.http_gateway.tls == new.http_gateway.tls && !is_stapled(tls.clone(), old, new) {
         return Ok(tls);
     }
-    make_tls(server, new.http_gateway.tls.as_ref(), new)
+    make_tls(server.connections(), new.http_gateway.tls.as_ref(), new)
 }
 
 /// Whether OCSP stapling is or was in use.
@@ -328,14 +331,14 @@ fn is_stapled(tls: Option<Arc<ServerTls>>, old: &Options, new: &Options) -> bool
 }
 
 fn make_tls(
-    server: &Server,
+    server: &ServerConnections,
     options: Option<&TlsOptions>,
     all: &Options,
 ) -> Result<Option<Arc<ServerTls>>, String> {
     let make = |tls: &TlsOptions| ServerTls::new(tls, all, &server.ocsp).map(Arc::new);
     let made = options.map(make).transpose()?;
     for warning in made.iter().flat_map(|tls| &tls.warnings) {
-        server.log.warnf(format_args!("{warning}"));
+        server.core().log.warnf(format_args!("{warning}"));
     }
     Ok(made)
 }
@@ -344,38 +347,38 @@ fn make_tls(
 fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
     match change {
         Change::MaxConnections => {
-            let closed = server.close_over_limit(new.max_connections);
+            let closed = server.core().close_over_limit(new.max_connections);
             if closed > 0 {
-                server.log.noticef(format_args!(
+                server.core().log.noticef(format_args!(
                     "Closed {closed} connections to fall within max_connections"
                 ));
             }
         }
         Change::Users => {
-            if let Some(hub) = server.mqtt() {
+            if let Some(hub) = server.connections().mqtt() {
                 hub.review();
             }
         }
         Change::PidFile if !new.pid_file.is_empty() => {
             if let Err(e) = pid_file::write(Path::new(&new.pid_file), std::process::id()) {
-                server.log.errorf(format_args!("Failed to write pidfile: {e}"));
+                server.core().log.errorf(format_args!("Failed to write pidfile: {e}"));
             }
         }
         Change::PortsFileDir if old.ports_file_dir != new.ports_file_dir => {
             server.remove_ports_file();
             server.write_ports_file();
         }
-        Change::Accounts => crate::services::jetstream::follow_accounts(server),
+        Change::Accounts => crate::services::jetstream::follow_accounts(server.services()),
         Change::JetStreamMetaCompaction => {
-            crate::services::jetstream::follow_meta_compaction(server, &new.jetstream)
+            crate::services::jetstream::follow_meta_compaction(server.services(), &new.jetstream)
         }
         Change::JetStreamDefaultMaxConsumers => {
-            if let Some(jetstream) = server.jetstream() {
+            if let Some(jetstream) = server.services().jetstream() {
                 jetstream.usage().set_max_consumers(new.jetstream.limits.default_max_consumers);
             }
         }
         Change::JetStreamMaxMemory | Change::JetStreamMaxStore => {
-            if let Some(jetstream) = server.jetstream() {
+            if let Some(jetstream) = server.services().jetstream() {
                 let (o, usage) = (&new.jetstream, jetstream.usage());
                 // A limit that is not configured keeps its automatically chosen value.
                 let memory = o.memory_limit().unwrap_or_else(|| usage.max(StorageType::Memory));
@@ -386,6 +389,6 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
         _ => {}
     }
     for line in change.lines(new) {
-        server.log.noticef(format_args!("{line}"));
+        server.core().log.noticef(format_args!("{line}"));
     }
 }

@@ -315,7 +315,7 @@ impl ShardHandle {
 pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
     let enabled = server.jetstream().is_some_and(|handle| handle.is_enabled());
     enabled
-        && settings::accounts(server, &server.options())
+        && settings::accounts(server.core(), &server.core().options())
             .iter()
             .any(|facts| facts.name == account && facts.limits.is_some())
 }
@@ -333,10 +333,10 @@ pub fn stored_accounts(handle: &Handle) -> Vec<String> {
 /// claims say it.
 pub fn follow_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
-    if server.authenticator().operators().is_some() {
+    if server.core().authenticator().operators().is_some() {
         return;
     }
-    let mut accounts = settings::accounts(server, &server.options());
+    let mut accounts = settings::accounts(server.core(), &server.core().options());
     // What some give up may be promised to others.
     accounts.sort_by_key(|facts| facts.limits.is_some());
     let names: Vec<String> = accounts.iter().map(|facts| facts.name.clone()).collect();
@@ -365,10 +365,10 @@ pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOption
 pub fn fetch_stored_accounts(server: &ServerServices) {
     let Some(handle) = server.jetstream() else { return };
     for name in stored_accounts(&handle) {
-        let loaded = server.account(&name).is_some_and(|account| account.trust().is_some());
+        let loaded = server.core().account(&name).is_some_and(|account| account.trust().is_some());
         if !loaded && nkey::is_public(KeyType::Account, &name) {
             // Whether there are any is the log's business.
-            server.fetch_account_then(name, Box::new(|_| {}));
+            server.core().fetch_account_then(name, Box::new(|_| {}));
         }
     }
 }
@@ -378,18 +378,20 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 /// # Errors
 /// What keeps it from starting, as the reference words it.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
-    let options = server.options();
+    let options = server.core().options();
     let domain = &options.jetstream.domain;
-    let has_api = options.jetstream.enabled || server.account_registry().forwards_jetstream();
+    let has_api =
+        options.jetstream.enabled || server.core().account_registry().forwards_jetstream();
     if has_api && !domain.is_empty() {
-        server.map_domain(domain::of_system(domain), domain::mappings(domain));
+        server.core().map_domain(domain::of_system(domain), domain::mappings(domain));
     }
     if !options.jetstream.enabled {
         return Ok(None);
     }
-    settings::check_cluster(server, &options)?;
-    let settings = settings::of(server, &options)?;
-    let lock =
-        store_lock::take(&settings.store_dir, |text| server.log.warnf(format_args!("{text}")))?;
+    settings::check_cluster(server.core(), &options)?;
+    let settings = settings::of(server.core(), &options)?;
+    let lock = store_lock::take(&settings.store_dir, |text| {
+        server.core().log.warnf(format_args!("{text}"))
+    })?;
     worker::start(server, settings, lock).map(Some)
 }

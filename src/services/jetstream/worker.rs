@@ -189,26 +189,27 @@ pub(super) fn start(
     lock: Option<StoreLock>,
 ) -> Result<Arc<Handle>, StartError> {
     let began = Instant::now();
-    server.log.noticef(format_args!("Starting JetStream"));
+    server.core().log.noticef(format_args!("Starting JetStream"));
     announce(server, &settings);
     crate::base::process::allocator::give_way();
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
-    let seed = server.random_below(u64::MAX);
+    let seed = server.core().random_below(u64::MAX);
     let syncs = Arc::new(Histogram::new(FIRST_NANOS));
     let disk: SharedDisk = Arc::new(TimedDisk::new(&syncs));
     jetstream::disk::sync_store_dir(disk.as_ref(), &settings.store_dir)
         .map_err(|error| StartError(format!("could not sync storage directory - {error}")))?;
     let clustered = settings.clustered.is_some();
     let engines =
-        Shard::shards(settings::shards(&server.options()), &settings, &disk, &secrets, seed);
+        Shard::shards(settings::shards(&server.core().options()), &settings, &disk, &secrets, seed);
     let router = ApiRouter::new(engines.len(), clustered);
     let inboxes = router.inboxes();
     let (Some(first), Some(first_inbox)) = (engines.first(), inboxes.first()) else {
         return Err(StartError("JetStream needs a shard".to_owned()));
     };
     let handle = Arc::new(Handle::new(settings, first.usage().clone(), inboxes, syncs, lock));
-    let system = server.system_account();
-    let system = system.map(|account| Client::new(server, Kind::System, account, first_inbox));
+    let system = server.core().system_account();
+    let system =
+        system.map(|account| Client::new(server.core(), Kind::System, account, first_inbox));
     let idle = Arc::new(AtomicUsize::new(THREADS - 1));
     let worker = |(mut engine, inbox): (Shard, &Arc<Inbox>)| {
         let idle = idle.clone();
@@ -217,7 +218,13 @@ pub(super) fn start(
             shard: engine.shard().index,
             engine: ServerShard::alone(engine),
             clock: Clock::start(),
-            subscriptions: Subscriptions::new(server, &router, inbox, system.clone(), clustered),
+            subscriptions: Subscriptions::new(
+                server.core(),
+                &router,
+                inbox,
+                system.clone(),
+                clustered,
+            ),
             publisher: Publisher::new(server.core().clone()),
             handle: handle.clone(),
             priority: Backlog::new(inbox.priority().clone()),
@@ -243,7 +250,7 @@ pub(super) fn start(
     let (opener, commands) = (handle.clone(), handle.account_commands.inbox().clone());
     spawn_owner(server.core(), "jetstream-open", commands, move || opener.change_accounts())
         .map_err(|error| StartError(error.to_string()))?;
-    server.log.noticef(format_args!(
+    server.core().log.noticef(format_args!(
         "Took {} to start JetStream",
         parser::compat::duration::GoDuration(began.elapsed())
     ));
@@ -255,7 +262,7 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
     if let Some(first) = workers.first_mut() {
         first.drive(|engine, _, out| engine.engine().files().remove_hidden(out));
     }
-    for account in accounts(server, &server.options()) {
+    for account in accounts(server.core(), &server.core().options()) {
         if let Some(first) = workers.first_mut() {
             let admitted = first
                 .drive(|engine, time, out| engine.engine_mut().admit_account(&account, time, out));
@@ -267,7 +274,7 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
             });
         }
     }
-    if let Some(settings) = settings::of_cluster(server, &server.options())
+    if let Some(settings) = settings::of_cluster(server.core(), &server.core().options())
         && let Some(first) = workers.first_mut()
     {
         let shared =
@@ -275,7 +282,7 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
         let shared = shared.map_err(|error| error.to_string())?;
         for worker in &mut *workers {
             let (settings, shared, seed) =
-                (settings.clone(), shared.clone(), server.random_below(u64::MAX));
+                (settings.clone(), shared.clone(), server.core().random_below(u64::MAX));
             worker
                 .drive(|engine, time, out| engine.join_cluster(settings, shared, seed, time, out));
         }
@@ -302,7 +309,7 @@ fn announce(server: &ServerServices, settings: &Settings) {
         durable: settings.commit == Commit::Durable,
     };
     for (level, line) in banner::jetstream(&facts) {
-        server.log.at_level(level, format_args!("{line}"));
+        server.core().log.at_level(level, format_args!("{line}"));
     }
 }
 

@@ -298,18 +298,19 @@ pub struct Accountz {
 /// The text of the 400 answer.
 pub fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, String> {
     let mut document = Accountz {
-        server_id: server.info().server_id.clone(),
+        server_id: server.core().info().server_id.clone(),
         now: Time::utc(SystemTime::now()),
-        system_account: server.system_account_name(),
+        system_account: server.core().system_account_name(),
         accounts: Vec::new(),
         account_detail: None,
     };
     if name.is_empty() {
-        document.accounts = server.accounts().iter().map(|a| a.name.clone()).collect();
+        document.accounts = server.core().accounts().iter().map(|a| a.name.clone()).collect();
         document.accounts.sort_unstable();
         return Ok(document);
     }
-    let account = server.account(name).ok_or_else(|| format!("Account {name} does not exist"))?;
+    let account =
+        server.core().account(name).ok_or_else(|| format!("Account {name} does not exist"))?;
     document.account_detail = Some(account_info(server, &account));
     Ok(document)
 }
@@ -324,10 +325,10 @@ pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let issues = claims.as_ref().map(|claims| claims.validate(now)).unwrap_or_default();
     let (mut exports, mut imports) = (exports(&definition), imports(account));
-    if let Some(system) = server.system_account().filter(|_| running(server).is_some()) {
+    if let Some(system) = server.core().system_account().filter(|_| running(server).is_some()) {
         // Show the reference's JetStream API import and export, although here each account subscribes to the API
         // itself.
-        if server.is_system_account(account) {
+        if server.core().is_system_account(account) {
             exports.push(Export {
                 response_type: "Singleton",
                 ..Export::new(API, "service", &ExportAuth::default())
@@ -340,7 +341,7 @@ pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
     AccountInfo {
         account_name: account.name.clone(),
         update_time: Time::utc(account.updated()),
-        is_system: server.is_system_account(account),
+        is_system: server.core().is_system_account(account),
         expired: account.is_expired(),
         complete: true,
         jetstream_enabled: crate::services::jetstream::is_enabled_for(server, &account.name),

@@ -2,6 +2,7 @@
 
 use crate::base::format::Time;
 use crate::core::account::Account;
+use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
 use serde::Serialize;
 use std::sync::Arc;
@@ -88,7 +89,7 @@ pub struct Accstatz {
 
 impl Accstatz {
     /// The statistics of these accounts; those without connections are in it if `unused` is set.
-    pub fn of(server: &ServerServices, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
+    pub fn of(server: &ServerCore, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
         let used = accounts.iter().filter(|a| unused || a.is_used());
         Accstatz {
             server_id: server.info().server_id.clone(),
@@ -105,5 +106,5 @@ impl Accstatz {
 
 /// Takes the snapshot; accounts without connections are in it if `unused` is set.
 pub fn accstatz(server: &ServerServices, unused: bool) -> Accstatz {
-    Accstatz::of(server, server.accounts(), unused)
+    Accstatz::of(server.core(), server.core().accounts(), unused)
 }

@@ -14,6 +14,7 @@ use crate::core::account::rate_limits::RateLimitInfo;
 use crate::core::delivery::Kind;
 use crate::core::peers::token::ShownToken;
 use crate::core::peers::{ClientShared, ClosedClient, Details, ShownSubscription};
+use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subjects_collide;
@@ -361,7 +362,7 @@ impl Connection {
     /// Calls `show` with its subscriptions by id, shorter ids first: they are numbers as a rule.
     fn with_subscriptions<R>(
         &self,
-        server: &ServerServices,
+        server: &ServerCore,
         show: impl FnOnce(&[ShownSubscription<'_>]) -> R,
     ) -> R {
         let open = match self {
@@ -502,11 +503,11 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
         limit,
         connections: None,
     };
-    if !options.account.is_empty() && server.account(&options.account).is_none() {
+    if !options.account.is_empty() && server.core().account(&options.account).is_none() {
         return Ok(document);
     }
-    document.server_id.clone_from(&server.info().server_id);
-    let (total, mut chosen) = choose(server, options, filter);
+    document.server_id.clone_from(&server.core().info().server_id);
+    let (total, mut chosen) = choose(server.core(), options, filter);
     document.total = total;
     if sort == Sort::Cid {
         chosen.sort_unstable_by_key(Connection::cid);
@@ -522,7 +523,7 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
 
 /// The connections asked for, and how many there are before filters other than the account's.
 fn choose(
-    server: &ServerServices,
+    server: &ServerCore,
     options: &ConnzOptions,
     filter: Option<&str>,
 ) -> (usize, Vec<Connection>) {
@@ -606,8 +607,9 @@ fn describe(
     let (out_msgs, out_bytes) = c.delivered();
     let is_open = c.stop().is_none();
     // A leafnode's subscriptions are counted by its link.
-    let told = if c.kind() == "Client" { None } else { server.links.get(c.cid()) };
-    let tag = |account: &str| server.account(account).map_or(String::new(), |a| a.name_tag());
+    let told = if c.kind() == "Client" { None } else { server.core().links.get(c.cid()) };
+    let tag =
+        |account: &str| server.core().account(account).map_or(String::new(), |a| a.name_tag());
     let mut info = ConnInfo {
         cid: c.cid(),
         kind: c.kind(),
@@ -662,7 +664,8 @@ fn describe(
         info.authorized_user = details.user;
         if details.account != GLOBAL_ACCOUNT {
             // If the account is gone or has expired, keep the user's name tag.
-            let account = server.account(&details.account).filter(|a| is_open || !a.is_expired());
+            let account =
+                server.core().account(&details.account).filter(|a| is_open || !a.is_expired());
             if let Some(account) = account {
                 info.token.name_tag = account.name_tag();
             }
@@ -681,11 +684,11 @@ fn describe(
             }
         };
         info.subscriptions_list_detail =
-            c.with_subscriptions(server, |all| all.iter().map(detail).collect());
+            c.with_subscriptions(server.core(), |all| all.iter().map(detail).collect());
     } else if options.subscriptions {
         let subject = |s: &ShownSubscription<'_>| String::from_utf8_lossy(s.subject).into_owned();
         info.subscriptions_list =
-            c.with_subscriptions(server, |all| all.iter().map(subject).collect());
+            c.with_subscriptions(server.core(), |all| all.iter().map(subject).collect());
     }
     info
 }

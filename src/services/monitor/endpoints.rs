@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// Answers a request.
 pub fn respond(server: &Arc<ServerServices>, request: &Request) -> Response {
-    let base_path = normalize_base_path(&server.options().http_base_path);
+    let base_path = normalize_base_path(&server.core().options().http_base_path);
     let endpoint = match request.resolve(&base_path) {
         Resolution::Endpoint(endpoint) => endpoint,
         Resolution::Answer(response) => return response,
@@ -74,7 +74,7 @@ fn document(
         }
         "/subsz" | "/subscriptionsz" => {
             count(Counted::Subsz);
-            Ok(indented(&subsz(server, &SubszOptions::from_query(query)?)?))
+            Ok(indented(&subsz(server.core(), &SubszOptions::from_query(query)?)?))
         }
         "/accountz" => {
             count(Counted::Accountz);
@@ -154,6 +154,7 @@ fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
     let js_enabled = parameters::bool(query, "js-enabled")?;
     if js_enabled {
         server
+            .core()
             .log
             .warnf(format_args!("Healthcheck: js-enabled deprecated, use js-enabled-only instead"));
     }
@@ -168,9 +169,12 @@ fn health(server: &ServerServices, query: &Query) -> Result<Response, String> {
     };
     let (status, document) = healthz(server, &options);
     if !document.error.is_empty() {
-        server.log.warnf(format_args!("Healthcheck failed: {}", quoted(&document.error)));
+        server.core().log.warnf(format_args!("Healthcheck failed: {}", quoted(&document.error)));
     } else if !document.errors.is_empty() {
-        server.log.warnf(format_args!("Healthcheck failed: {} errors", document.errors.len()));
+        server
+            .core()
+            .log
+            .warnf(format_args!("Healthcheck failed: {} errors", document.errors.len()));
     }
     Ok(Response::json(status, json_write::to_vec(&document).unwrap_or_default()))
 }

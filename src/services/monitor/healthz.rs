@@ -2,6 +2,7 @@
 
 use super::jetstream::running;
 use super::response::Status;
+use crate::core::server::ServerCore;
 use crate::services::jetstream::{Handle, stored_accounts};
 use crate::services::server::ServerServices;
 use cluster::shard::{HealthCheck, ServerShard};
@@ -141,7 +142,7 @@ struct Failure {
 
 /// Returns an error for each account that has stored data but is not configured. Skipped in operator mode, where
 /// accounts are loaded on demand.
-fn unknown_accounts(server: &ServerServices, handle: &Handle) -> Vec<HealthError> {
+fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     if server.authenticator().operators().is_some() {
         return Vec::new();
     }
@@ -170,7 +171,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     if options.stream.is_empty() && !options.consumer.is_empty() {
         return Err(bad_request("\"stream\" must not be empty when checking consumer health"));
     }
-    if !server.is_ready() {
+    if !server.core().is_ready() {
         return Err(Failure {
             code: Status::InternalServerError,
             status: "error",
@@ -180,7 +181,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
             )],
         });
     }
-    if options.js_server_only || !server.options().jetstream.enabled {
+    if options.js_server_only || !server.core().options().jetstream.enabled {
         return Ok(());
     }
     let unavailable =
@@ -202,7 +203,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     if options.js_meta_only {
         return Ok(());
     }
-    if server.account(&options.account).is_some_and(|account| account.is_expired()) {
+    if server.core().account(&options.account).is_some_and(|account| account.is_expired()) {
         let account = options.account.clone();
         let error = format!("JetStream account '{account}' is expired");
         return Err(unavailable(vec![HealthError {
@@ -214,7 +215,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
         (options.account.clone(), options.stream.clone(), options.consumer.clone());
     // In a cluster the assignments say what should be there, not the directories.
     let mut errors = if account.is_empty() && !is_clustered {
-        unknown_accounts(server, &handle)
+        unknown_accounts(server.core(), &handle)
     } else {
         Vec::new()
     };
@@ -247,7 +248,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Failur
     }
     // An account that has expired must not keep the whole server from being ready.
     wrong.retain(|wrong| {
-        !server.account(&wrong.account).is_some_and(|account| account.is_expired())
+        !server.core().account(&wrong.account).is_some_and(|account| account.is_expired())
     });
     let missing = errors.is_empty() && wrong.first().is_some_and(|first| first.missing);
     errors.extend(wrong.into_iter().map(HealthError::from));

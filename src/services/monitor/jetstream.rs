@@ -1,5 +1,6 @@
 //! What several documents show of JetStream.
 
+use crate::core::server::ServerCore;
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
 use cluster::shard::MetaReport;
@@ -82,7 +83,7 @@ fn nanos(d: std::time::Duration) -> i64 {
 }
 
 /// How JetStream is configured.
-pub fn config(server: &ServerServices, handle: &Handle) -> Config {
+pub fn config(server: &ServerCore, handle: &Handle) -> Config {
     let (settings, options) = (handle.settings(), server.options());
     let o = &options.jetstream;
     Config {
@@ -117,7 +118,7 @@ pub fn stats(handle: &Handle, accounts: usize, meta: Option<&MetaReport>) -> Sta
 }
 
 /// The limits that are configured.
-pub fn limits(server: &ServerServices) -> Limits {
+pub fn limits(server: &ServerCore) -> Limits {
     let options = server.options();
     let l = &options.jetstream.limits;
     Limits {
@@ -151,10 +152,10 @@ impl JetStream {
         let Some(handle) = running(server) else { return JetStream::default() };
         let meta = handle.meta();
         JetStream {
-            config: Some(config(server, &handle)),
+            config: Some(config(server.core(), &handle)),
             stats: Some(stats(&handle, handle.accounts().enabled, meta.as_ref())),
             meta,
-            limits: Some(limits(server)),
+            limits: Some(limits(server.core())),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::jetstream::{Config, Limits, Stats, config, limits, running, stats};
 use crate::base::format::{Time, is_default};
+use crate::core::server::ServerCore;
 use crate::services::jetstream::Handle;
 use crate::services::server::ServerServices;
 use cluster::shard::MetaReport;
@@ -106,7 +107,7 @@ pub struct Jsz {
 pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String> {
     let mut document = Jsz {
         stats: Stats::default(),
-        server_id: server.info().server_id.clone(),
+        server_id: server.core().info().server_id.clone(),
         now: Time::utc(SystemTime::now()),
         disabled: true,
         config: Config::default(),
@@ -145,8 +146,8 @@ pub fn jsz(server: &ServerServices, options: &JszOptions) -> Result<Jsz, String>
     document.disabled = false;
     document.stats = stats(handle, totals.accounts, meta.as_ref());
     document.meta_cluster = meta;
-    document.config = config(server, handle);
-    document.limits = Some(limits(server));
+    document.config = config(server.core(), handle);
+    document.limits = Some(limits(server.core()));
     document.streams = totals.streams;
     document.consumers = totals.consumers;
     (document.streams_leader, document.consumers_leader) = led;
@@ -186,9 +187,9 @@ pub fn account_details(
             detail.stream_detail.sort_by(|a, b| a.name.cmp(&b.name));
             detail.stream_detail.truncate(streams_left);
             streams_left -= detail.stream_detail.len();
-            tag(server, &mut detail);
+            tag(server.core(), &mut detail);
             if wanted.led_streams_only && handle.settings().clustered.is_some() {
-                let own = &server.info().server_name;
+                let own = &server.core().info().server_name;
                 let is_led = |stream: &StreamDetail| {
                     stream.cluster.as_ref().is_some_and(|c| c.leader == *own)
                 };
@@ -237,7 +238,7 @@ fn add_part(whole: &mut Option<AccountDetail>, part: Option<AccountDetail>) {
 }
 
 /// Sets the account's human-readable name, if it has one.
-fn tag(server: &ServerServices, detail: &mut AccountDetail) {
+fn tag(server: &ServerCore, detail: &mut AccountDetail) {
     if let Some(account) = server.account(&detail.id) {
         detail.name = account.name_tag();
     }
@@ -253,7 +254,7 @@ pub fn jsz_of_account(
     requested: RequestedDetails,
 ) -> Result<AccountDetail, String> {
     let Some(handle) = running(server) else { return Err("jetstream not enabled".to_owned()) };
-    if server.account(name).is_none() {
+    if server.core().account(name).is_none() {
         return Err(format!("account {} not found", quoted(name)));
     }
     // Consumers are shown with their streams alone, as the reference has it.

@@ -11,6 +11,7 @@ use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::peers::Link;
 use crate::core::peers::ShownSubscription;
+use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
 use crate::services::server::ServerServices;
 use ::sublist::Subscription as _;
@@ -67,7 +68,7 @@ impl Traffic {
 }
 
 /// The subscriptions of all peers, by link id.
-fn told(server: &ServerServices) -> HashMap<u64, Vec<Arc<Subscription>>> {
+fn told(server: &ServerCore) -> HashMap<u64, Vec<Arc<Subscription>>> {
     let mut all: HashMap<u64, Vec<Arc<Subscription>>> = HashMap::new();
     for account in server.accounts() {
         let found = account.sublist().scan(Vec::new, |found, s: &Arc<Subscription>| {
@@ -141,18 +142,22 @@ fn round_trip(link: &Link) -> String {
 
 /// Takes the snapshot for `/routez`.
 pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
-    let info = server.info();
-    let options = server.options();
+    let info = server.core().info();
+    let options = server.core().options();
     let permissions = options.cluster.permissions.as_ref();
     let now = SystemTime::now();
-    let told = if subscriptions == Subscriptions::No { HashMap::new() } else { told(server) };
+    let told =
+        if subscriptions == Subscriptions::No { HashMap::new() } else { told(server.core()) };
     let route = |link: &Arc<Link>| {
         let shown = &link.shown;
-        let (did_solicit, is_configured) =
-            server.cluster().map_or((false, false), |cluster| cluster.is_solicited(link.id));
+        let (did_solicit, is_configured) = server
+            .connections()
+            .cluster()
+            .map_or((false, false), |cluster| cluster.is_solicited(link.id));
         let its = told.get(&link.id).map_or(&[][..], |its| its);
         let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
-        let peer = server.cluster().and_then(|cluster| cluster.peer(&shown.server_id));
+        let peer =
+            server.connections().cluster().and_then(|cluster| cluster.peer(&shown.server_id));
         let (import, export) = peer.map(|peer| (peer.import, peer.export)).unwrap_or_default();
         RouteInfo {
             rid: link.id,
@@ -183,7 +188,8 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
             compression: shown.compression(),
         }
     };
-    let routes: Vec<RouteInfo> = server.links.of_kind(Kind::Router).iter().map(route).collect();
+    let routes: Vec<RouteInfo> =
+        server.core().links.of_kind(Kind::Router).iter().map(route).collect();
     Routez {
         server_id: info.server_id.clone(),
         server_name: info.server_name.clone(),
@@ -248,7 +254,7 @@ impl GatewayzOptions {
     /// Describes the accounts on a gateway connection; `told` holds its peer's subscriptions by account.
     fn accounts(
         &self,
-        server: &ServerServices,
+        server: &ServerCore,
         link: &Link,
         told: &HashMap<String, Vec<Arc<Subscription>>>,
     ) -> Vec<GatewayAccount> {
@@ -289,7 +295,7 @@ impl GatewayzOptions {
 }
 
 /// The subscriptions of one link's peer, by account.
-fn told_on(server: &ServerServices, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
+fn told_on(server: &ServerCore, link: &Link) -> HashMap<String, Vec<Arc<Subscription>>> {
     server.accounts().iter().map(|account| (account.name.clone(), told_in(account, link))).collect()
 }
 
@@ -331,9 +337,9 @@ pub struct Gatewayz {
 pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz {
     let name = options.name.as_str();
     let now = SystemTime::now();
-    let gateways = server.gateways();
+    let gateways = server.connections().gateways();
     let mut document = Gatewayz {
-        server_id: server.info().server_id.clone(),
+        server_id: server.core().info().server_id.clone(),
         now: Time::utc(now),
         name: gateways.map(|own| own.name.clone()).unwrap_or_default(),
         host: gateways.map(|own| own.reported_at.0.clone()).unwrap_or_default(),
@@ -341,7 +347,7 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
         outbound_gateways: (name.is_empty() || gateways.is_none()).then(BTreeMap::new),
         inbound_gateways: BTreeMap::new(),
     };
-    for link in server.links.of_kind(Kind::Gateway) {
+    for link in server.core().links.of_kind(Kind::Gateway) {
         let shown = &link.shown;
         if !name.is_empty() && name != shown.cluster {
             continue;
@@ -367,11 +373,11 @@ pub fn gatewayz(server: &ServerServices, options: &GatewayzOptions) -> Gatewayz 
             accounts: {
                 let with_accounts = options.accounts || !options.account.is_empty();
                 let told = if with_accounts && !shown.accepted {
-                    told_on(server, &link)
+                    told_on(server.core(), &link)
                 } else {
                     HashMap::new()
                 };
-                options.accounts(server, &link, &told)
+                options.accounts(server.core(), &link, &told)
             },
         };
         let cluster = shown.cluster.clone();
@@ -418,7 +424,7 @@ pub struct Leafz {
 
 /// Takes the snapshot for `/leafz`: of one account only, if it is named.
 pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Leafz {
-    let told = if subscriptions { told(server) } else { HashMap::new() };
+    let told = if subscriptions { told(server.core()) } else { HashMap::new() };
     let leaf = |link: Arc<Link>| {
         let shown = &link.shown;
         LeafInfo {
@@ -440,11 +446,11 @@ pub fn leafz(server: &ServerServices, subscriptions: bool, account: &str) -> Lea
             compression: shown.compression(),
         }
     };
-    let all = server.links.of_kind(Kind::Leaf).into_iter();
+    let all = server.core().links.of_kind(Kind::Leaf).into_iter();
     let wanted = all.filter(|link| account.is_empty() || link.shown.account == account);
     let leafs: Vec<LeafInfo> = wanted.map(leaf).collect();
     Leafz {
-        server_id: server.info().server_id.clone(),
+        server_id: server.core().info().server_id.clone(),
         now: Time::utc(SystemTime::now()),
         leafnodes: leafs.len(),
         leafs,

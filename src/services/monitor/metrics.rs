@@ -36,6 +36,7 @@ use crate::base::histogram::{Histogram, Snapshot};
 use crate::base::http::query::Query;
 use crate::base::process::limits;
 use crate::base::process::usage::ProcessStat;
+use crate::connections::server::ServerConnections;
 use crate::core::delivery::Kind;
 use crate::services::server::ServerServices;
 use families::{Families, labelled};
@@ -118,32 +119,36 @@ pub fn metrics(server: &ServerServices, query: &Query, format: Format) -> Result
     let connections = parameters::bool(query, "connections")?;
     let details = parameters::bool(query, "accounts")?;
     let consumers = parameters::bool(query, "consumers")?;
-    let name = server.info().server_name.clone();
+    let name = server.core().info().server_name.clone();
     let labels = labelled(&[("server_id", &name)]);
     let mut figures = Figures { families: Families::new(query.get("prefix")), name, labels };
     general(&mut figures, server);
     certificate(&mut figures, server);
-    process(&mut figures.families, server.start);
-    let subsz = fields(&subsz(server, &SubszOptions::default())?);
+    process(&mut figures.families, server.core().start);
+    let subsz = fields(&subsz(server.core(), &SubszOptions::default())?);
     figures.numbers("subsz", &subsz);
     figures.texts("subsz", &subsz, &["server_id"]);
     let routez = fields(&routez(server, Subscriptions::No));
     figures.numbers("routez", &routez);
     figures.texts("routez", &routez, &["server_id", "server_name"]);
     figures.numbers("gatewayz", &fields(&gatewayz(server, &GatewayzOptions::default())));
-    let leafnodes = server.links.count(Kind::Leaf);
+    let leafnodes = server.core().links.count(Kind::Leaf);
     figures.gauge("leafz_conn_nodes_total", leafnodes);
     health(&mut figures, server);
     accounts(&mut figures, server);
     if details {
         each_account(&mut figures, server);
     }
-    all_connections(&mut figures, server);
+    all_connections(&mut figures, server.connections());
     if connections {
         each_connection(&mut figures, server)?;
     }
     jetstream::all(&mut figures, server, consumers)?;
-    figures.histogram("reactor_pass_seconds", &server.reactors.pass_durations(), NANOS_PER_SECOND);
+    figures.histogram(
+        "reactor_pass_seconds",
+        &server.connections().reactors.pass_durations(),
+        NANOS_PER_SECOND,
+    );
     let Figures { mut families, labels, .. } = figures;
     if let Some(system) = server.system() {
         families.counter(SERVER_PREFIX, "system_events_dropped", &labels, system.dropped());
@@ -164,7 +169,7 @@ fn general(figures: &mut Figures, server: &ServerServices) {
 
 /// Adds the days until the client port's certificate expires, for alerts.
 fn certificate(figures: &mut Figures, server: &ServerServices) {
-    if let Some(days) = certificate_days(server) {
+    if let Some(days) = certificate_days(server.connections()) {
         figures.gauge("tls_certificate_days_left", days);
     }
 }
@@ -260,7 +265,7 @@ const ACCOUNT_DETAILS: [(&str, &str); 15] = [
 ];
 
 fn each_account(figures: &mut Figures, server: &ServerServices) {
-    let mut accounts = server.accounts();
+    let mut accounts = server.core().accounts();
     accounts.sort_by(|a, b| a.name.cmp(&b.name));
     for account in accounts.iter().take(MAX_ACCOUNTS) {
         // One that is gone by now is not shown.
@@ -292,10 +297,10 @@ const SUMS: [Figure<ConnInfo>; 6] = [
     ("out_bytes", |c| c.out_bytes),
 ];
 
-fn all_connections(figures: &mut Figures, server: &ServerServices) {
+fn all_connections(figures: &mut Figures, server: &ServerConnections) {
     let mut sums = [0_i64; SUMS.len()];
     let (pending, rtt) = (Histogram::new(FIRST_BYTES), Histogram::new(FIRST_NANOS));
-    let clients = server.clients();
+    let clients = server.core().clients();
     for client in &clients {
         let pending_bytes = client.egress.pending_bytes();
         let (out_msgs, out_bytes) = client.egress.delivered();

@@ -120,7 +120,7 @@ impl From<GroupReport> for Group {
 /// group. `None` where JetStream is not clustered or does not answer.
 pub fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
     let account = match account {
-        "" => server.system_account()?.name.clone(),
+        "" => server.core().system_account()?.name.clone(),
         name => name.to_owned(),
     };
     let group = group.to_owned();

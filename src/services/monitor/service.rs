@@ -14,6 +14,7 @@ use crate::base::process::limits;
 use crate::base::tls::failure::Failure;
 use crate::base::tls::plain_http::{HTTP_VERB_BYTES, NOT_HTTPS, is_plain_http};
 use crate::base::tls::verifier::{self, Refusal};
+use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Reactor, Sender,
@@ -93,13 +94,15 @@ impl Port {
 /// # Errors
 /// See [`MonitorError`].
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
-    let options = server.options();
+    let options = server.core().options();
     let (http, https) = (options.http_port, options.https_port);
     match (http.is_set(), https.is_set()) {
         (true, true) => {
             return Err(MonitorError::BothPorts(http.configured(), https.configured()));
         }
-        (false, true) if server.tls().is_none() => return Err(MonitorError::NoCertificate),
+        (false, true) if server.connections().tls().is_none() => {
+            return Err(MonitorError::NoCertificate);
+        }
         (false, false) => return Ok(None),
         _ => {}
     }
@@ -108,7 +111,7 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()
     let (listener, address) = listen(&options.http_host, port).map_err(MonitorError::Listen)?;
     let at = host_port(&options.http_host, address.port());
     let (level, line) = banner::listening(banner::Listener::Monitor { tls: secure }, &at);
-    server.log.at_level(level, format_args!("{line}"));
+    server.core().log.at_level(level, format_args!("{line}"));
     let mut reactor = Reactor::<MonitorService>::new(Arc::new(Slots::default()))?;
     reactor.core().keep_descriptors(limits::kept_descriptors().1);
     reactor.core().listen(LISTENER, TcpListener::from_std(listener))?;
@@ -120,7 +123,7 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()
         MonitorService { server: server.clone(), secure, sender, render_threads, turns };
     let thread = std::thread::Builder::new().name("monitor".into()).spawn(move || {
         if let Err(e) = reactor.run(&mut service) {
-            service.server.log.errorf(format_args!("monitoring: {}", error_text(&e)));
+            service.server.core().log.errorf(format_args!("monitoring: {}", error_text(&e)));
         }
     })?;
     Ok(Some((port, thread)))
@@ -193,14 +196,14 @@ impl Peer {
         let mut taken = Taken { used: 0, wanted: HTTP_VERB_BYTES, more: false, secure: false };
         let Some(is_plain) = is_plain_http(bytes) else { return taken };
         if is_plain {
-            self.report(server, "client sent an HTTP request to an HTTPS server");
+            self.report(server.core(), "client sent an HTTP request to an HTTPS server");
             io.reply().extend_from_slice(NOT_HTTPS);
             self.phase = Phase::Refusal;
             self.end(io);
             taken.used = bytes.len();
             return taken;
         }
-        match server.tls().map(|tls| tls.session_for_monitoring()) {
+        match server.connections().tls().map(|tls| tls.session_for_monitoring()) {
             Some(Ok(made)) => {
                 if made.may_wait {
                     io.start_tls_elsewhere(made.session);
@@ -211,7 +214,7 @@ impl Peer {
                 taken.secure = true;
             }
             Some(Err(e)) => {
-                self.report(server, &e);
+                self.report(server.core(), &e);
                 io.close(false);
             }
             // A reload has switched TLS off.
@@ -220,7 +223,7 @@ impl Peer {
         taken
     }
 
-    fn report(&self, server: &ServerServices, reason: &str) {
+    fn report(&self, server: &ServerCore, reason: &str) {
         let at = self.address;
         server.log.errorf(format_args!("monitoring: TLS handshake error from {at}: {reason}"));
     }
@@ -335,12 +338,12 @@ impl Service for MonitorService {
             peer
         });
         if let Err(e) = made {
-            self.server.log.errorf(format_args!("monitoring: {}", error_text(&e)));
+            self.server.core().log.errorf(format_args!("monitoring: {}", error_text(&e)));
         }
     }
 
     fn accept_failed(&mut self, _listener: ListenerId, error: &io::Error, pause: Duration) {
-        self.server.log.errorf(format_args!(
+        self.server.core().log.errorf(format_args!(
             "monitoring: Accept error: {}; retrying in {}ms",
             error_text(error),
             pause.as_millis()
@@ -368,11 +371,12 @@ impl Service for MonitorService {
 
     fn handshake(&mut self, token: Token, handshake: Handshake) {
         let sender = self.sender.clone();
-        let stepped = self.server.ocsp.step_handshake(handshake, move |handshake, refusal| {
-            sender.send(Message::Stepped(token, handshake, refusal));
-        });
+        let stepped =
+            self.server.connections().ocsp.step_handshake(handshake, move |handshake, refusal| {
+                sender.send(Message::Stepped(token, handshake, refusal));
+            });
         if let Err(e) = stepped {
-            self.server.log.errorf(format_args!("No thread for handshakes: {e}"));
+            self.server.core().log.errorf(format_args!("No thread for handshakes: {e}"));
         }
     }
 
@@ -424,10 +428,10 @@ impl Service for MonitorService {
                 Cause::Tls { error, greeted } => Failure::session(error, *greeted),
                 Cause::Eof => Failure::end(),
                 Cause::Read(e) => Failure::socket("read", io.local_address(), peer.address, e),
-                Cause::Requested if !self.server.is_shutting_down() => Failure::timeout(),
+                Cause::Requested if !self.server.core().is_shutting_down() => Failure::timeout(),
                 _ => return,
             };
-            peer.report(&self.server, &failure.text);
+            peer.report(self.server.core(), &failure.text);
         }
     }
 

@@ -5,8 +5,8 @@ use super::parameters;
 use crate::base::format::{Time, is_default};
 use crate::base::http::query::Query;
 use crate::core::peers::ShownSubscription;
+use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use crate::services::server::ServerServices;
 use ::sublist::subject::{is_valid_publish_subject, match_literal};
 use ::sublist::{SublistStats, Subscription as _};
 use serde::Serialize;
@@ -103,7 +103,7 @@ pub struct Subsz {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn subsz(server: &ServerServices, options: &SubszOptions) -> Result<Subsz, String> {
+pub fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz, String> {
     let test = options.test.as_bytes();
     if !test.is_empty() && !is_valid_publish_subject(test) {
         return Err(format!(

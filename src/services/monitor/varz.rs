@@ -14,6 +14,7 @@ use crate::base::config::options::tls::TlsOptions;
 use crate::base::config::url::Url;
 use crate::base::format::{Time, is_default, nanos, uptime};
 use crate::base::jwt::{OperatorClaims, decode_operator};
+use crate::connections::server::ServerConnections;
 use crate::connections::websocket::Port;
 use crate::core::account::Traffic;
 use crate::core::auth::oidc::OidcStats;
@@ -55,15 +56,15 @@ macro_rules! document {
 document! {
     /// The document at `/varz`.
     pub struct Varz(server: &ServerServices) with {
-        let (info, o) = (server.info(), server.options());
+        let (info, o) = (server.core().info(), server.core().options());
         let used = server.monitor.usage.look(Instant::now());
-        let stats = &server.stats;
+        let stats = &server.core().stats;
         let slow = ByKind::of(&stats.slow_consumers);
         let stale = ByKind::of(&stats.stale_connections);
         let (all, clients) = totals(server);
         let now = SystemTime::now();
         let subscriptions =
-            server.accounts().iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
+            server.core().accounts().iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
     } {
         server_id: String = info.server_id.clone(),
@@ -86,7 +87,7 @@ document! {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         connect_urls: Vec<String> = info.connect_urls.clone(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        ws_connect_urls: Vec<String> = server.websocket_urls(),
+        ws_connect_urls: Vec<String> = server.connections().websocket_urls(),
         max_connections: i64 = o.max_connections,
         #[serde(skip_serializing_if = "is_default")]
         max_subscriptions: i64 = o.max_subscriptions,
@@ -104,24 +105,24 @@ document! {
         gateway: Gateway = Gateway::of(&o, server),
         leaf: Leaf = Leaf::of(&o, server),
         mqtt: Mqtt = Mqtt::of(&o, server),
-        websocket: Websocket = Websocket::of(&o, server.websocket().map(|port| &**port)),
+        websocket: Websocket = Websocket::of(&o, server.connections().websocket().map(|port| &**port)),
         jetstream: JetStream = JetStream::of(server),
         tls_timeout: f64 = o.tls_timeout.as_secs_f64(),
         write_deadline: i64 = nanos(o.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.write_timeout),
-        start: Time = Time::utc(server.start),
+        start: Time = Time::utc(server.core().start),
         now: Time = Time::utc(now),
-        uptime: String = uptime(server.started.elapsed()),
+        uptime: String = uptime(server.core().started.elapsed()),
         mem: u64 = used.resident_bytes,
         cores: usize = cores,
-        gomaxprocs: usize = server.reactors.count(),
+        gomaxprocs: usize = server.connections().reactors.count(),
         cpu: f64 = used.cpu_percent,
-        connections: usize = server.client_count(),
+        connections: usize = server.core().client_count(),
         total_connections: u64 = stats.total_connections.load(Ordering::Relaxed),
-        routes: usize = server.links.count(Kind::Router),
-        remotes: usize = server.cluster().map_or(0, |cluster| cluster.peers().len()),
-        leafnodes: usize = server.links.count(Kind::Leaf),
+        routes: usize = server.core().links.count(Kind::Router),
+        remotes: usize = server.connections().cluster().map_or(0, |cluster| cluster.peers().len()),
+        leafnodes: usize = server.core().links.count(Kind::Leaf),
         in_msgs: i64 = all[0],
         in_bytes: i64 = all[1],
         in_client_msgs: i64 = clients[0],
@@ -135,7 +136,7 @@ document! {
         stalled_clients: i64 = stats.stalled.load(Ordering::Relaxed),
         subscriptions: u32 = u32::try_from(subscriptions).unwrap_or(u32::MAX),
         http_req_stats: BTreeMap<&'static str, u64> = server.monitor.requests(),
-        config_load_time: Time = Time::utc(server.configured()),
+        config_load_time: Time = Time::utc(server.core().configured()),
         config_digest: String = o.config_digest.clone(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
         tags: Vec<String> = o.server_tags.clone(),
@@ -152,11 +153,11 @@ document! {
             .filter_map(|operator| decode_operator(&operator.jwt).ok())
             .collect(),
         #[serde(skip_serializing_if = "String::is_empty")]
-        system_account: String = server.system_account_name(),
+        system_account: String = server.core().system_account_name(),
         #[serde(skip_serializing_if = "is_default")]
         pinned_account_fails: u64 = stats.pinned_account_fails.load(Ordering::Relaxed),
         #[serde(skip_serializing_if = "Option::is_none")]
-        ocsp_peer_cache: Option<OcspPeerCache> = OcspPeerCache::of(server),
+        ocsp_peer_cache: Option<OcspPeerCache> = OcspPeerCache::of(server.connections()),
         slow_consumer_stats: ByKind = slow,
         stale_connection_stats: ByKind = stale,
         disk_io_wait_stats: DiskIoWait = DiskIoWait::default(),
@@ -166,7 +167,7 @@ document! {
         }),
         #[serde(skip_serializing_if = "Option::is_none")]
         tls_cert_not_after: Option<Time> =
-            server.tls().and_then(|tls| tls.not_after).map(Time::utc),
+            server.connections().tls().and_then(|tls| tls.not_after).map(Time::utc),
         #[serde(flatten)]
         extensions: Extensions = Extensions::of(server, &o),
     }
@@ -175,7 +176,7 @@ document! {
 document! {
     /// What the reference does not have (docs/extensions.md). Each is shown only where it is in use.
     struct Extensions(server: &ServerServices, o: &Options) with {
-        let stats = &server.stats;
+        let stats = &server.core().stats;
         let [violations, delays, requests] =
             [&stats.read_violations, &stats.rate_limit_delays, &stats.http_gateway_requests]
                 .map(|counter| counter.load(Ordering::Relaxed));
@@ -187,7 +188,7 @@ document! {
         #[serde(skip_serializing_if = "Option::is_none")]
         rate_limits: Option<Value> = (delays > 0).then(|| json!({"delays": delays})),
         #[serde(skip_serializing_if = "Option::is_none")]
-        oidc: Option<OidcStats> = server.authenticator().oidc().stats(),
+        oidc: Option<OidcStats> = server.core().authenticator().oidc().stats(),
         #[serde(skip_serializing_if = "Option::is_none")]
         http_gateway: Option<Value> =
             port.is_set().then(|| json!({"port": port.configured(), "requests": requests})),
@@ -213,7 +214,7 @@ struct OcspPeerCache {
 }
 
 impl OcspPeerCache {
-    fn of(server: &ServerServices) -> Option<OcspPeerCache> {
+    fn of(server: &ServerConnections) -> Option<OcspPeerCache> {
         let cache = server.ocsp.cache()?;
         let stats = cache.stats()?;
         Some(OcspPeerCache {
@@ -268,7 +269,7 @@ struct DiskIoWait {
 document! {
     struct Cluster(o: &Options, name: &str, server: &ServerServices) with {
         let c = &o.cluster;
-        let open = server.cluster();
+        let open = server.connections().cluster();
     } {
         #[serde(skip_serializing_if = "String::is_empty")]
         name: String = name.to_owned(),
@@ -300,7 +301,7 @@ document! {
 document! {
     struct Gateway(o: &Options, server: &ServerServices) with {
         let g = &o.gateway;
-        let open = server.gateways();
+        let open = server.connections().gateways();
     } {
         #[serde(skip_serializing_if = "String::is_empty")]
         name: String = g.name.clone(),
@@ -321,7 +322,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         connect_retries: i64 = g.connect_retries,
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        gateways: Vec<RemoteGateway> = RemoteGateway::all(o, server),
+        gateways: Vec<RemoteGateway> = RemoteGateway::all(o, server.connections()),
         #[serde(skip_serializing_if = "is_default")]
         reject_unknown: bool = g.reject_unknown,
         #[serde(skip_serializing_if = "is_default")]
@@ -347,7 +348,7 @@ document! {
 document! {
     struct Leaf(o: &Options, server: &ServerServices) with {
         let l = &o.leafnode;
-        let acceptor = server.leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
+        let acceptor = server.connections().leafnodes().and_then(|leafnodes| leafnodes.acceptor.as_ref());
     } {
         #[serde(skip_serializing_if = "String::is_empty")]
         host: String = l.host.clone(),
@@ -372,7 +373,7 @@ document! {
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
         #[serde(skip_serializing_if = "Option::is_none")]
         tls_cert_not_after: Option<Time> = certificate_ends(acceptor
-                .and_then(|_| server.leafnodes()?.tls().accepted.as_ref()?.not_after())),
+                .and_then(|_| server.connections().leafnodes()?.tls().accepted.as_ref()?.not_after())),
     }
 }
 
@@ -430,7 +431,7 @@ document! {
         tls_ocsp_peer_verify: bool = verifies_ocsp(m.tls.as_ref()),
         #[serde(skip_serializing_if = "Option::is_none")]
         tls_cert_not_after: Option<Time> =
-            certificate_ends(server.mqtt().and_then(|hub| hub.tls()?.not_after)),
+            certificate_ends(server.connections().mqtt().and_then(|hub| hub.tls()?.not_after)),
     }
 }
 
@@ -486,7 +487,7 @@ struct Proxy {
 
 impl RemoteGateway {
     /// The configured gateways with their currently known URLs.
-    fn all(o: &Options, server: &ServerServices) -> Vec<RemoteGateway> {
+    fn all(o: &Options, server: &ServerConnections) -> Vec<RemoteGateway> {
         let mut all: Vec<RemoteGateway> = o.gateway.remotes.iter().map(RemoteGateway::of).collect();
         let known = server.gateways().map(|gateways| gateways.known()).unwrap_or_default();
         for (name, urls) in known {
@@ -541,7 +542,7 @@ fn traffic(t: &Traffic) -> [i64; 4] {
 
 /// Messages and bytes received and delivered: of everything, and of clients alone.
 pub fn totals(server: &ServerServices) -> ([i64; 4], [i64; 4]) {
-    let stats = &server.stats;
+    let stats = &server.core().stats;
     let clients = traffic(&stats.client_traffic);
     let links = traffic(&stats.link_traffic);
     let all = [0, 1, 2, 3].map(|n: usize| clients[n].saturating_add(links[n]));

@@ -203,9 +203,9 @@ pub fn start(
     let loader_server = server.clone();
     let loader_inbox = inbox.clone();
     let (subscribed, is_subscribed) = mpsc::sync_channel(1);
-    internal::spawn(server, "accounts", inbox, move |context| {
-        let system = loader_server.system_account().map(|account| {
-            internal::Client::new(&loader_server, Kind::System, account, &loader_inbox)
+    internal::spawn(server.core(), "accounts", inbox, move |context| {
+        let system = loader_server.core().system_account().map(|account| {
+            internal::Client::new(loader_server.core(), Kind::System, account, &loader_inbox)
         });
         let fetches = fetches(&resolver, &loader_commands);
         let loader = AccountLoader {
@@ -315,7 +315,7 @@ impl AccountLoader {
     // ---- expiry ----
 
     fn watch_present_accounts(&mut self) {
-        for account in self.server.accounts() {
+        for account in self.server.core().accounts() {
             self.watch(&account);
         }
     }
@@ -335,17 +335,17 @@ impl AccountLoader {
     /// Handles the expiry of an account or of one of its activations.
     fn look_at(&mut self, name: &str, now: i64) {
         self.due.remove(name);
-        let Some(account) = self.server.account(name) else { return };
+        let Some(account) = self.server.core().account(name) else { return };
         let expires = account.trust().map_or(0, |trust| trust.expires);
         if expires != 0 && expires <= now {
-            self.server.log.debugf(format_args!("Account [{name}] has expired"));
+            self.server.core().log.debugf(format_args!("Account [{name}] has expired"));
             account.set_expired(true);
-            return self.server.notify_account_changed(&account);
+            return self.server.core().notify_account_changed(&account);
         }
-        let log = self.server.log.clone();
+        let log = self.server.core().log.clone();
         let check = ActivationCheck { now, log: &log };
-        if self.server.account_registry().relink(&account, &check) {
-            self.server.notify_account_changed(&account);
+        if self.server.core().account_registry().relink(&account, &check) {
+            self.server.core().notify_account_changed(&account);
         }
         self.watch(&account);
     }
@@ -353,10 +353,10 @@ impl AccountLoader {
     /// Tries to get the claims of the system account.
     fn bootstrap(&mut self, now: Instant) {
         self.next_bootstrap = Some(now + BOOTSTRAP_INTERVAL);
-        let Some(system) = self.server.system_account().cloned() else { return };
+        let Some(system) = self.server.core().system_account().cloned() else { return };
         if system.trust().is_some_and(|trust| !trust.token.is_empty()) {
             self.next_bootstrap = None;
-            let log = &self.server.log;
+            let log = &self.server.core().log;
             log.noticef(format_args!("System account fetched and updated"));
         } else if !std::mem::replace(&mut self.loading.bootstrapping, true) {
             self.load(&system.name, OnLoaded::Bootstrapped);
@@ -416,15 +416,15 @@ impl AccountLoader {
 
     fn reload(&mut self, preloaded: &BTreeMap<String, String>) {
         let now = unix_now();
-        warn_of_claims(preloaded, &self.server.log);
+        warn_of_claims(preloaded, &self.server.core().log);
         if let Err(error) = self.resolver.preload(preloaded, now) {
-            self.server.log.errorf(format_args!("{error}"));
+            self.server.core().log.errorf(format_args!("{error}"));
         }
         let mut changed = Vec::new();
         if let Resolver::Memory(tokens) = &mut self.resolver {
             tokens.retain(|account, _| preloaded.contains_key(account));
             changed.extend(preloaded.keys().cloned());
-            for account in self.server.accounts() {
+            for account in self.server.core().accounts() {
                 if account.trust().is_some() && !preloaded.contains_key(&account.name) {
                     self.forget(&account, "removed");
                 }
@@ -433,14 +433,14 @@ impl AccountLoader {
         if let Some(directory) = self.resolver.directory() {
             match directory.reread(now) {
                 Ok(accounts) => changed.extend(accounts),
-                Err(error) => self.server.log.errorf(format_args!("{error}")),
+                Err(error) => self.server.core().log.errorf(format_args!("{error}")),
             }
         }
         for name in changed {
             if !self.is_loaded(&name) || self.update_from_resolver(&name, None).is_ok() {
                 continue;
             }
-            if let Some(account) = self.server.account(&name) {
+            if let Some(account) = self.server.core().account(&name) {
                 self.forget(&account, "bad claims");
             }
         }
@@ -449,34 +449,34 @@ impl AccountLoader {
     /// Removes an account's claims, which disconnects its users until new claims arrive.
     fn forget(&mut self, account: &Arc<Account>, why: &str) {
         let name = quote(&account.name);
-        self.server.log.noticef(format_args!("Reloaded: deleting account [{why}]: {name}"));
+        self.server.core().log.noticef(format_args!("Reloaded: deleting account [{why}]: {name}"));
         account.clear_trust();
         self.end_jetstream(account);
-        let log = self.server.log.clone();
+        let log = self.server.core().log.clone();
         let check = ActivationCheck { now: unix_now(), log: &log };
-        let registry = self.server.account_registry();
+        let registry = self.server.core().account_registry();
         let changes = registry.change(account, &check, |_| Definition::default());
         for affected in changes.affected {
-            self.server.notify_account_changed(&affected);
+            self.server.core().notify_account_changed(&affected);
         }
         self.due.remove(&account.name);
     }
 
     fn is_loaded(&self, name: &str) -> bool {
-        self.server.account(name).is_some_and(|account| account.trust().is_some())
+        self.server.core().account(name).is_some_and(|account| account.trust().is_some())
     }
 
     // ---- claims ----
 
     /// Loads an account, if necessary, for a connection of one of its users.
     fn fetch(&mut self, name: &str, done: Done) {
-        let Some(account) = self.server.account(name).filter(|a| a.trust().is_some()) else {
+        let Some(account) = self.server.core().account(name).filter(|a| a.trust().is_some()) else {
             return self.load(name, OnLoaded::Tell(done));
         };
         if !account.is_expired() {
             return done(Ok(()));
         }
-        self.server.log.debugf(format_args!("Requested account [{name}] has expired"));
+        self.server.core().log.debugf(format_args!("Requested account [{name}] has expired"));
         if account.updated().elapsed().is_ok_and(|age| age < REFETCH_AFTER) {
             return done(Err("account expired".to_owned()));
         }
@@ -485,20 +485,20 @@ impl AccountLoader {
 
     fn apply(&mut self, claims: &AccountClaims, token: &str) {
         let server = self.server.clone();
-        let account = server.account_registry().get_or_make(&claims.base.subject);
-        let cluster = server.options().cluster.name.clone();
+        let account = server.core().account_registry().get_or_make(&claims.base.subject);
+        let cluster = server.core().options().cluster.name.clone();
         let applier = Applier {
-            accounts: server.account_registry(),
+            accounts: server.core().account_registry(),
             operators: &self.operators,
-            log: &server.log,
+            log: &server.core().log,
             cluster: &cluster,
             now: unix_now(),
         };
         for affected in applier.apply(&account, claims, token) {
-            server.notify_account_changed(&affected);
+            server.core().notify_account_changed(&affected);
         }
         self.deleted.remove(&account.name);
-        server.expel_over_limit(&account);
+        server.core().expel_over_limit(&account);
         self.watch(&account);
     }
 
@@ -511,7 +511,7 @@ impl AccountLoader {
     ) -> Result<(), String> {
         if account.trust().is_some_and(|trust| trust.token == token) {
             let name = &account.name;
-            self.server.log.debugf(format_args!(
+            self.server.core().log.debugf(format_args!(
                 "Requested account update for [{name}], same claims detected"
             ));
             if let Some(OnLoaded::Answer(reply, outcome)) = then {
@@ -528,7 +528,7 @@ impl AccountLoader {
     }
 
     fn update_from_resolver(&mut self, name: &str, then: Option<OnLoaded>) -> Result<(), String> {
-        let Some(account) = self.server.account(name) else { return Ok(()) };
+        let Some(account) = self.server.core().account(name) else { return Ok(()) };
         match self.resolver.fetch(name, unix_now()) {
             Ok(token) => self.update(&account, &token, then),
             Err(FetchError::NotHere) => Err("account missing".to_owned()),
@@ -538,14 +538,14 @@ impl AccountLoader {
 
     /// Disables a deleted account and disconnects its users.
     fn disable(&mut self, name: &str) {
-        let Some(account) = self.server.account(name) else { return };
-        self.server.log.debugf(format_args!("Disable account {name} due to remove"));
+        let Some(account) = self.server.core().account(name) else { return };
+        self.server.core().log.debugf(format_args!("Disable account {name} due to remove"));
         if let Some(trust) = account.trust() {
             self.deleted.insert(name.to_owned(), trust.token.clone());
         }
-        let log = self.server.log.clone();
+        let log = self.server.core().log.clone();
         let check = ActivationCheck { now: unix_now(), log: &log };
-        let changes = self.server.account_registry().change(&account, &check, |account| {
+        let changes = self.server.core().account_registry().change(&account, &check, |account| {
             account.clear_trust();
             account.set_limits(AccountLimits {
                 max_subscriptions: 0,
@@ -561,7 +561,7 @@ impl AccountLoader {
             }
         });
         for affected in changes.affected {
-            self.server.notify_account_changed(&affected);
+            self.server.core().notify_account_changed(&affected);
         }
         self.end_jetstream(&account);
         self.due.remove(name);
@@ -578,8 +578,8 @@ impl AccountLoader {
 
     /// Returns a new reply subject.
     fn inbox_subject(&self) -> String {
-        let random = self.server.random_text(8);
-        let hash = crate::base::identity::node_hash(&self.server.info().server_name);
+        let random = self.server.core().random_text(8);
+        let hash = crate::base::identity::node_hash(&self.server.core().info().server_name);
         format!("$SYS._INBOX.{hash}.{random}")
     }
 }

@@ -7,11 +7,11 @@ use super::CpuProfile;
 use super::runtime_profiles::Named;
 use crate::base::listen::listen;
 use crate::base::process::errno::error_text;
+use crate::core::server::ServerCore;
 use crate::services::monitor::debug;
 use crate::services::monitor::http::{Event, HttpConnection};
 use crate::services::monitor::request::Request;
 use crate::services::monitor::response::{Response, Status};
-use crate::services::server::ServerServices;
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -66,7 +66,7 @@ impl Port {
 ///
 /// # Errors
 /// The text of the failure.
-pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()>)>, String> {
+pub fn start(server: &Arc<ServerCore>) -> Result<Option<(Port, JoinHandle<()>)>, String> {
     let options = server.options();
     if !options.prof_port.is_set() {
         return Ok(None);

@@ -124,12 +124,17 @@ impl System {
     /// # Errors
     /// The system cannot create a thread.
     pub fn start(server: &Arc<ServerServices>) -> io::Result<Option<Arc<System>>> {
-        let Some(account) = server.system_account() else { return Ok(None) };
+        let Some(account) = server.core().system_account() else { return Ok(None) };
         let inbox = Inbox::new();
         let system = Arc::new(System {
-            client: Client::new(server, crate::core::delivery::Kind::System, account, &inbox),
+            client: Client::new(
+                server.core(),
+                crate::core::delivery::Kind::System,
+                account,
+                &inbox,
+            ),
             inbox: inbox.clone(),
-            log: server.log.clone(),
+            log: server.core().log.clone(),
             waiting: Mutex::default(),
             others: AtomicUsize::new(0),
             dropped: AtomicU64::new(0),
@@ -140,7 +145,7 @@ impl System {
         let (own, services) = (system.clone(), server.clone());
         // Subscribe here, so that the subscriptions exist when the server is ready.
         let interests = services::subscribe(server, &system.client);
-        crate::core::internal::spawn(server, "system", inbox, move |context| {
+        crate::core::internal::spawn(server.core(), "system", inbox, move |context| {
             thread::run(&services, context, &own, interests);
         })?;
         Ok(Some(system))

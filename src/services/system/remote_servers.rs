@@ -108,7 +108,7 @@ impl RemoteServers {
 impl SystemThread<'_> {
     /// Records that a server is alive. A new server is sent this server's state at once.
     fn heard_of(&mut self, id: &str) {
-        if id.is_empty() || id == self.server().info().server_id {
+        if id.is_empty() || id == self.server().core().info().server_id {
             return;
         }
         let now = Instant::now();
@@ -120,7 +120,7 @@ impl SystemThread<'_> {
                 self.schedule.forget_last();
                 self.broadcast_stats();
                 // It may have missed earlier connection count events.
-                for account in super::events::accounts_in_use(self.server()) {
+                for account in super::events::accounts_in_use(self.server().core()) {
                     self.system().connections_changed(&account);
                 }
             }
@@ -144,7 +144,7 @@ impl SystemThread<'_> {
     fn forget_server(&mut self, id: &str) {
         self.others.servers.remove(id);
         self.system().set_others(self.others.servers.len());
-        for account in self.server().accounts() {
+        for account in self.server().core().accounts() {
             account.remote_connections.set(id, Connections::default());
         }
     }
@@ -152,20 +152,20 @@ impl SystemThread<'_> {
     /// Handles another server's connection counts for an account.
     pub fn reported_connections(&mut self, message: &Received<'_>) {
         let Ok(told) = serde_json::from_slice::<ReportedConnections>(message.body) else {
-            let log = &self.server().log;
+            let log = &self.server().core().log;
             return log.errorf(format_args!(
                 "SYSTEM - Error unmarshalling account connection event message"
             ));
         };
         let id = told.server.id;
-        if id.is_empty() || id == self.server().info().server_id {
+        if id.is_empty() || id == self.server().core().info().server_id {
             return;
         }
         // Accounts that nobody here uses are not loaded for this.
-        if let Some(account) = self.server().account(&told.acc) {
+        if let Some(account) = self.server().core().account(&told.acc) {
             let connections = Connections { clients: told.conns, leafnodes: told.leafnodes };
             account.remote_connections.set(&id, connections);
-            self.server().expel_over_limit(&account);
+            self.server().core().expel_over_limit(&account);
         }
         self.heard_of(&id);
     }
@@ -176,7 +176,7 @@ impl SystemThread<'_> {
             return;
         }
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.CONNS");
-        let reply = format!("$SYS._INBOX_.{}", self.server().info().server_id);
+        let reply = format!("$SYS._INBOX_.{}", self.server().core().info().server_id);
         let stamp = self.stamp();
         let body = serde_json::json!({ "server": stamp, "acc": account }).to_string();
         self.ask(subject.as_bytes(), reply.as_bytes(), b"", body.as_bytes());
@@ -224,7 +224,7 @@ impl SystemThread<'_> {
         match self.others.halves.theirs(message.body, Instant::now()) {
             Ok(Some(report)) => self.publish_latency(report),
             Ok(None) => {}
-            Err(e) => self.server().log.errorf(format_args!(
+            Err(e) => self.server().core().log.errorf(format_args!(
                 "SYSTEM - Error unmarshalling remote latency measurement: {e}"
             )),
         }
@@ -238,7 +238,10 @@ impl SystemThread<'_> {
         }
         for id in self.others.check(now) {
             let subject = server_subject(&id, "STATSZ");
-            self.server().log.debugf(format_args!("Nothing heard on {subject}: server is gone"));
+            self.server()
+                .core()
+                .log
+                .debugf(format_args!("Nothing heard on {subject}: server is gone"));
             self.forget_server(&id);
         }
     }

@@ -17,6 +17,7 @@ use crate::core::delivery::Kind;
 use crate::core::events::ServerInfo;
 use crate::core::internal::{Client, Interest, Received};
 use crate::core::server::Notice;
+use crate::core::server::ServerCore;
 use crate::services::monitor::accountz::{account_info, accountz};
 use crate::services::monitor::accstatz::{AccountStat, Accstatz};
 use crate::services::monitor::connz::{ConnzOptions, State, connz};
@@ -116,7 +117,7 @@ const ACCOUNT_SERVICES: [(&str, Service); 7] = [
 /// The account in `$SYS.REQ.ACCOUNT.<account>.<service>`, counted from 0.
 const ACCOUNT_TOKEN: usize = 3;
 
-fn subscriptions(server: &ServerServices) -> Vec<(String, Service)> {
+fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
     let info = server.info();
     let (id, hash) = (&info.server_id, node_hash(&info.server_name));
     let mut all = vec![
@@ -195,12 +196,13 @@ const SERVICES: [Service; 36] = [
 /// Subscribes to everything that is served.
 pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<Interest> {
     let mut interests = Vec::new();
-    for (at, (subject, service)) in subscriptions(server).into_iter().enumerate() {
+    for (at, (subject, service)) in subscriptions(server.core()).into_iter().enumerate() {
         // The reference's first one has number 2.
-        tracing::subscribed(server, &subject, at + 2);
+        tracing::subscribed(server.core(), &subject, at + 2);
         match client.subscribe(subject.as_bytes(), None, service as u64) {
             Ok(interest) => interests.push(interest),
             Err(e) => server
+                .core()
                 .log
                 .errorf(format_args!("Error setting up internal tracking for {subject}: {e}")),
         }
@@ -291,7 +293,7 @@ impl Request<'_> {
     ) -> Outcome {
         match options {
             Err(text) => Outcome::BadRequest(text),
-            Ok(options) if !options.concerns(&self.server) => Outcome::Silent,
+            Ok(options) if !options.concerns(self.server.core()) => Outcome::Silent,
             Ok(options) => then(&options),
         }
     }
@@ -336,7 +338,7 @@ impl Request<'_> {
                 account: account.unwrap_or_else(|| o.text("account")),
                 test: o.text("test"),
             };
-            result(subsz(&self.server, &options))
+            result(subsz(self.server.core(), &options))
         })
     }
 
@@ -371,24 +373,29 @@ impl Request<'_> {
                 None => o.texts("accounts").to_vec(),
             };
             let document = if names.is_empty() {
-                Accstatz::of(&self.server, self.server.accounts(), unused)
+                Accstatz::of(self.server.core(), self.server.core().accounts(), unused)
             } else {
-                let known = names.iter().filter_map(|name| self.server.account(name));
-                Accstatz::of(&self.server, known.collect(), unused)
+                let known = names.iter().filter_map(|name| self.server.core().account(name));
+                Accstatz::of(self.server.core(), known.collect(), unused)
             };
             if document.is_empty() && !unused { Outcome::Silent } else { data(&document) }
         })
     }
 
     fn kick(&self, cid: u64) -> Outcome {
-        let kicked = self.server.client(cid).is_some_and(|client| {
-            self.server.close_client(&client, ClosedState::Kicked);
+        let kicked = self.server.core().client(cid).is_some_and(|client| {
+            self.server.core().close_client(&client, ClosedState::Kicked);
             true
         });
-        let leafnode = self.server.links.get(cid).filter(|link| link.kind == Kind::Leaf);
+        let leafnode = self.server.core().links.get(cid).filter(|link| link.kind == Kind::Leaf);
         let leafnode = leafnode.is_some_and(|link| {
             let close = Message::Notice(link.egress.token(), Notice::Close(ClosedState::Kicked));
-            self.server.reactors.get(link.reactor).map(|reactor| reactor.send(close)).is_some()
+            self.server
+                .connections()
+                .reactors
+                .get(link.reactor)
+                .map(|reactor| reactor.send(close))
+                .is_some()
         });
         if kicked || leafnode {
             return Outcome::Done;
@@ -398,13 +405,15 @@ impl Request<'_> {
 
     fn lame_duck(&self, cid: u64) -> Outcome {
         let failed = |text: &str| Outcome::Failed { text: text.to_owned(), null: false };
-        let Some(client) = self.server.client(cid) else { return failed("no such client id") };
+        let Some(client) = self.server.core().client(cid) else {
+            return failed("no such client id");
+        };
         if !client.takes_async_info() {
             return failed(
                 "client does not support Lame Duck Mode or is not ready to receive the notification",
             );
         }
-        if let Some(reactor) = self.server.reactors.get(client.reactor) {
+        if let Some(reactor) = self.server.connections().reactors.get(client.reactor) {
             reactor.send(Message::AnnounceLameDuck(client.token()));
         }
         Outcome::Done
@@ -478,7 +487,7 @@ impl Request<'_> {
             }),
             Service::AccountInfo => self.with("AccInfoEventOptions", &[], |_| {
                 let name = self.account();
-                result(match server.account(&name) {
+                result(match server.core().account(&name) {
                     Some(account) => Ok(account_info(server, &account)),
                     None => Err(format!("Account {name} does not exist")),
                 })
@@ -499,7 +508,7 @@ impl Request<'_> {
                 };
                 match Options::decode_bare(self.message.body, name, &requests::CID) {
                     Err(text) => {
-                        server.log.errorf(format_args!(
+                        server.core().log.errorf(format_args!(
                             "SYSTEM - Error unmarshalling kick client request: {text}"
                         ));
                         Outcome::Silent
@@ -511,7 +520,7 @@ impl Request<'_> {
                 }
             }
             Service::UserInfo => match self.message.client {
-                Some(client) => data(&UserInfo::of(server, client)),
+                Some(client) => data(&UserInfo::of(server.core(), client)),
                 // Only the server that the user is connected to responds.
                 None => Outcome::Silent,
             },
@@ -577,7 +586,7 @@ pub(super) fn serve(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
         Service::ClaimsUpdate => serve_claims(speaker, message),
         _ if message.reply.is_empty() => {}
         Service::Idz => {
-            let info = request.server.info();
+            let info = request.server.core().info();
             let (name, host) = (info.server_name.clone(), info.host.clone());
             let id = Idz { name, host, id: info.server_id.clone() };
             speaker.send(message.reply, &json_write::to_vec(&id).unwrap_or_default());
@@ -615,7 +624,7 @@ fn response_to(speaker: &mut SystemThread<'_>, reply: &[u8], header: &[u8], outc
 
 fn serve_statsz(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
     let message = request.message;
-    let broadcast = server_subject(&request.server.info().server_id, "STATSZ");
+    let broadcast = server_subject(&request.server.core().info().server_id, "STATSZ");
     let reply = if message.reply.is_empty() {
         speaker.schedule.forget_last();
         broadcast.as_bytes()
@@ -627,7 +636,7 @@ fn serve_statsz(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
             let body = envelope(&speaker.stamp(), None, Some((400, &text)));
             speaker.send(reply, &body);
         }
-        Ok(options) if !options.concerns(&request.server) => {}
+        Ok(options) if !options.concerns(request.server.core()) => {}
         Ok(_) if message.reply.is_empty() => speaker.broadcast_stats(),
         Ok(_) => speaker.send_stats(reply),
     }
@@ -637,7 +646,7 @@ fn serve_statsz(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
 fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
     let message = request.message;
     let name = request.account();
-    let log = &request.server.log;
+    let log = &request.server.core().log;
     if !message.body.is_empty() {
         let options = Options::decode_bare(message.body, "accNumConnsReq", &requests::CONNS);
         match options.map(|o| o.text("acc")) {
@@ -654,7 +663,7 @@ fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
             Ok(_) => {}
         }
     }
-    let account = request.server.account(&name).filter(|a| a.is_used());
+    let account = request.server.core().account(&name).filter(|a| a.is_used());
     if let Some(account) = account
         && !message.reply.is_empty()
     {
@@ -667,8 +676,8 @@ fn serve_conns(speaker: &mut SystemThread<'_>, request: &Request<'_>) {
 /// Refuses a claims update on a server without operators.
 fn serve_claims(speaker: &mut SystemThread<'_>, message: &Received<'_>) {
     let Some(account) = updates::named(message.subject) else { return };
-    let outcome = updates::refused(speaker.server(), &account, message.body);
-    updates::log(&speaker.server().log, &outcome);
+    let outcome = updates::refused(speaker.server().core(), &account, message.body);
+    updates::log(&speaker.server().core().log, &outcome);
     if !message.reply.is_empty() {
         let body = updates::encode(speaker.stamp(), &outcome);
         speaker.send(message.reply, &body);

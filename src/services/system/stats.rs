@@ -121,30 +121,30 @@ impl GatewayStat {
 impl StatszMessage {
     /// The statistics now.
     pub fn of(server: &ServerServices, stamp: ServerInfo) -> StatszMessage {
-        let stats = &server.stats;
+        let stats = &server.core().stats;
         let used = server.monitor.usage.look(Instant::now());
         let (slow, stale) =
             (ByKind::of(&stats.slow_consumers), ByKind::of(&stats.stale_connections));
         let (all, clients) = totals(server);
         let received = |t: [i64; 4]| Data { msgs: t[0], bytes: t[1] };
         let sent = |t: [i64; 4]| Data { msgs: t[2], bytes: t[3] };
-        let accounts = server.accounts();
+        let accounts = server.core().accounts();
         let jetstream = running(server);
         // An account with streams has internal clients, like the system account, so it counts as active.
         let in_use = jetstream.as_deref().map(|handle| handle.accounts()).unwrap_or_default();
         let is_active = |account: &Account| {
             account.client_count() > 0
-                || server.is_system_account(account)
+                || server.core().is_system_account(account)
                 || in_use.with_streams.contains(&account.name)
         };
         let subscriptions =
             accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
         let statsz = Statsz {
-            start: Time::local(server.start),
+            start: Time::local(server.core().start),
             mem: used.resident_bytes,
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             cpu: used.cpu_percent,
-            connections: server.client_count(),
+            connections: server.core().client_count(),
             total_connections: stats.total_connections.load(Ordering::Relaxed),
             active_accounts: accounts.iter().filter(|account| is_active(account)).count(),
             subscriptions: u32::try_from(subscriptions).unwrap_or(u32::MAX),
@@ -157,11 +157,11 @@ impl StatszMessage {
             stale_connections: stale.sum(),
             stale_connection_stats: stale,
             stalled_clients: stats.stalled.load(Ordering::Relaxed),
-            routes: server.links.of_kind(Kind::Router).iter().map(RouteStat::of).collect(),
-            gateways: GatewayStat::all(&server.links.of_kind(Kind::Gateway)),
+            routes: server.core().links.of_kind(Kind::Router).iter().map(RouteStat::of).collect(),
+            gateways: GatewayStat::all(&server.core().links.of_kind(Kind::Gateway)),
             active_servers: 1 + server.system().map_or(0, |system| system.others()),
             jetstream: jetstream.map(|_| JetStream::of(server).for_statsz()),
-            gomaxprocs: server.reactors.count(),
+            gomaxprocs: server.connections().reactors.count(),
         };
         StatszMessage { server: stamp, statsz }
     }

@@ -40,8 +40,8 @@ pub(super) fn serve_debug(speaker: &mut SystemThread<'_>, message: &Received<'_>
     }
     let requested_by_client = message.request_info().and_then(requestor);
     let account = match requested_by_client {
-        Some(name) => speaker.server().account(&name),
-        None => speaker.server().system_account().cloned(),
+        Some(name) => speaker.server().core().account(&name),
+        None => speaker.server().core().system_account().cloned(),
     };
     let Some(account) = account else { return };
     let body = String::from_utf8_lossy(message.body);
@@ -66,7 +66,7 @@ pub(super) fn serve_nsubs(speaker: &mut SystemThread<'_>, message: &Received<'_>
     }
     let options = Options::decode_bare(message.body, "accNumSubsReq", &requests::NSUBS);
     let Ok(options) = options else { return };
-    let account = speaker.server().account(&options.text("acc")).filter(|a| a.is_used());
+    let account = speaker.server().core().account(&options.text("acc")).filter(|a| a.is_used());
     let Some(account) = account else { return };
     let queue = BASE64.decode(options.text("queue").as_bytes()).unwrap_or_default();
     let queue = Some(queue.as_slice()).filter(|q| !q.is_empty());

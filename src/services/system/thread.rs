@@ -68,8 +68,8 @@ impl SystemThread<'_> {
 
     /// A new reply subject that this thread is subscribed to.
     pub fn new_inbox(&self) -> String {
-        let hash = node_hash(&self.server.info().server_name);
-        format!("$SYS._INBOX.{hash}.{}", self.server.random_text(8))
+        let hash = node_hash(&self.server.core().info().server_name);
+        format!("$SYS._INBOX.{hash}.{}", self.server.core().random_text(8))
     }
 
     /// Publishes a request in the system account.
@@ -120,7 +120,7 @@ impl SystemThread<'_> {
         if self.leaving || !self.schedule.admits(Instant::now()) {
             return;
         }
-        let subject = server_subject(&self.server().info().server_id, "STATSZ");
+        let subject = server_subject(&self.server().core().info().server_id, "STATSZ");
         if self.system.is_seen(&subject) {
             self.send_stats(subject.as_bytes());
         }
@@ -181,7 +181,7 @@ impl SystemThread<'_> {
                 self.event(&subject, &event);
             }
             Command::AuthError(ended) => {
-                let subject = auth_error_subject(&self.server().info().server_id);
+                let subject = auth_error_subject(&self.server().core().info().server_id);
                 let event = DisconnectEvent::refused(self.next_id(), self.stamp(), *ended);
                 self.event(&subject, &event);
             }
@@ -219,7 +219,8 @@ impl SystemThread<'_> {
                 }
             }
             Command::Ocsp(event) => {
-                let subject = server_subject(&self.server().info().server_id, event.subject());
+                let subject =
+                    server_subject(&self.server().core().info().server_id, event.subject());
                 if self.system.is_seen(&subject) {
                     let (id, stamp) = (self.next_id(), self.stamp());
                     self.event(&subject, &event.stamped(id, stamp));
@@ -246,7 +247,7 @@ impl SystemThread<'_> {
     }
 
     fn announce(&mut self, what: &str) {
-        let subject = server_subject(&self.server().info().server_id, what);
+        let subject = server_subject(&self.server().core().info().server_id, what);
         let stamp = self.stamp();
         self.event(&subject, &stamp);
     }
@@ -301,7 +302,7 @@ pub(super) fn run(
             speaker.broadcast_stats();
         }
         speaker.look_after_others(now);
-        for account in heartbeat.due(now, speaker.server()) {
+        for account in heartbeat.due(now, speaker.server().core()) {
             system.connections_changed(&account);
         }
     }

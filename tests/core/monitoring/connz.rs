@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 fn document(m: &Monitored, options: &ConnzOptions) -> Result<Value, String> {
-    connz(&m.server, options).map(|c| serde_json::to_value(c).expect("plain data"))
+    connz(m.server.services(), options).map(|c| serde_json::to_value(c).expect("plain data"))
 }
 
 fn names(m: &Monitored, path: &str) -> Vec<String> {
@@ -20,7 +20,7 @@ fn names(m: &Monitored, path: &str) -> Vec<String> {
 fn no_connections_are_an_empty_list() {
     let m = start();
     let c = m.json("/connz");
-    assert_eq!(c["server_id"], m.server.info().server_id);
+    assert_eq!(c["server_id"], m.server.core().info().server_id);
     for (field, value) in [("num_connections", 0), ("total", 0), ("offset", 0), ("limit", 1024)] {
         assert_eq!(c[field], value, "{field}");
     }
@@ -400,9 +400,12 @@ fn closed_connections_are_sorted_by_reason_and_by_lifetime() {
     while bad.try_line().is_some() {}
     m.wait_for_closed(1);
     let kicked = m.client(r#""name":"kicked""#);
-    let client =
-        m.server.client(kicked.info["client_id"].as_u64().expect("an id")).expect("connected");
-    m.server.close_client(&client, ClosedState::Kicked);
+    let client = m
+        .server
+        .core()
+        .client(kicked.info["client_id"].as_u64().expect("an id"))
+        .expect("connected");
+    m.server.core().close_client(&client, ClosedState::Kicked);
     m.wait_for_closed(2);
     drop(old);
     m.wait_for_closed(3);
@@ -433,7 +436,7 @@ fn the_ring_of_closed_connections_forgets_the_oldest() {
     let m = start_with(|o| o.max_closed_clients = 2);
     for n in 0..3 {
         drop(m.client(&format!("\"name\":\"{n}\"")));
-        wait_until("it is closed", || (m.server.client_count() == 0).then_some(()));
+        wait_until("it is closed", || (m.server.core().client_count() == 0).then_some(()));
     }
     m.wait_for_closed(2);
     assert_eq!(names(&m, "/connz?state=closed"), ["1", "2"]);

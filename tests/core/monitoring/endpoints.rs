@@ -12,7 +12,7 @@ use std::sync::Arc;
 #[test]
 fn all_documents_name_the_same_server() {
     let m = start();
-    let id = m.server.info().server_id.clone();
+    let id = m.server.core().info().server_id.clone();
     for path in [
         "/varz",
         "/connz",
@@ -33,7 +33,7 @@ fn links_are_empty_lists() {
     let m = start();
     let r = m.json("/routez");
     assert_eq!((&r["num_routes"], &r["routes"]), (&json!(0), &json!([])));
-    assert_eq!(r["server_name"], m.server.info().server_name);
+    assert_eq!(r["server_name"], m.server.core().info().server_name);
     assert_eq!(
         keys(&m.get("/routez").body),
         ["server_id", "server_name", "now", "num_routes", "routes"]
@@ -164,7 +164,7 @@ fn health(configure: impl FnOnce(&mut Options), options: &HealthzOptions) -> (St
     let mut o = Options::with_defaults();
     configure(&mut o);
     let server = Server::new(Arc::new(o), Arc::new(Logger::new())).expect("a server");
-    let (status, document) = healthz(&server, options);
+    let (status, document) = healthz(server.services(), options);
     (status, serde_json::to_string(&document).expect("plain data"))
 }
 
@@ -188,7 +188,7 @@ fn jetstream_that_is_configured_but_does_not_run_is_unavailable() {
         o.store_dir = store.path().display().to_string();
     });
     assert_eq!(m.get("/healthz").status, 200);
-    m.server.jetstream().expect("it was started").disable("the disk is full");
+    m.server.services().jetstream().expect("it was started").disable("the disk is full");
     let text = "JetStream not enabled (10076)";
     for query in ["", "?js-enabled-only=true", "?js-meta-only=true"] {
         let response = m.get(&format!("/healthz{query}"));

@@ -62,12 +62,12 @@ pub fn start_bare() -> Monitored {
 impl Monitored {
     /// Where monitoring is served.
     pub fn http(&self) -> SocketAddr {
-        self.server.monitor_address().expect("monitoring is served")
+        self.server.services().monitor_address().expect("monitoring is served")
     }
 
     /// A connection that has sent nothing.
     pub fn connect(&self) -> Wire {
-        Wire::open(self.server.address().expect("the server listens"))
+        Wire::open(self.server.core().address().expect("the server listens"))
     }
 
     /// A connection after CONNECT; `options` are JSON members.
@@ -125,7 +125,7 @@ impl Monitored {
     /// Waits until that many connections have been closed.
     pub fn wait_for_closed(&self, count: usize) {
         wait_until("connections are closed", || {
-            (self.server.closed_clients().len() == count).then_some(())
+            (self.server.core().closed_clients().len() == count).then_some(())
         });
     }
 

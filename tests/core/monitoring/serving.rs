@@ -24,7 +24,7 @@ fn the_port_is_announced_before_clients_are_listened_to() {
 #[test]
 fn without_a_port_nothing_is_served() {
     let m = start_with(|o| o.http_port = Port::UNSET);
-    assert_eq!(m.server.monitor_address(), None);
+    assert_eq!(m.server.services().monitor_address(), None);
     assert!(!m.log().contains("monitor on"));
 }
 
@@ -82,7 +82,7 @@ fn a_taken_port_fails_the_start() {
 #[test]
 fn a_start_that_fails_later_closes_the_port_again() {
     let m = start();
-    let taken = m.server.address().expect("it listens").port();
+    let taken = m.server.core().address().expect("it listens").port();
     let mut port = 0;
     let failed = try_start(|o| {
         // A free port, by letting go of one.

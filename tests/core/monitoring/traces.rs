@@ -11,7 +11,7 @@ const HEADERS: &str = r#""headers":true"#;
 /// The server's side of a connection's subscription 1.
 fn subscription(m: &Monitored, wire: &Wire) -> Arc<Subscription> {
     let cid = wire.info["client_id"].as_u64().expect("an id");
-    m.server.client(cid).and_then(|c| c.subscription(b"1")).expect("a subscription")
+    m.server.core().client(cid).and_then(|c| c.subscription(b"1")).expect("a subscription")
 }
 
 /// Publishes a traced message, and returns the error of the one egress in its trace.
@@ -65,7 +65,7 @@ fn closed_connections_get_nothing() {
     wire.send("SUB bar 1\r\n");
     wire.sync();
     let cid = wire.info["client_id"].as_u64().expect("an id");
-    m.server.client(cid).expect("connected").egress.close();
+    m.server.core().client(cid).expect("connected").egress.close();
     let text = "Not delivered because client is closed";
     assert_eq!(error_of_egress(&mut sees, false), text);
 }

@@ -100,11 +100,11 @@ fn fields_have_the_names_and_order_of_the_reference() {
 fn defaults_are_those_of_the_reference() {
     let m = start();
     let v = m.json("/varz");
-    let info = m.server.info();
+    let info = m.server.core().info();
     assert_eq!(v["server_id"], info.server_id);
     assert_eq!(v["server_name"], info.server_id, "a server without a name has its id as name");
     assert_eq!(v["version"], "2.15.3");
-    assert_eq!(v["port"], m.server.address().expect("it listens").port());
+    assert_eq!(v["port"], m.server.core().address().expect("it listens").port());
     let table = [
         ("proto", json!(1)),
         ("host", json!("127.0.0.1")),
@@ -221,7 +221,7 @@ fn configuration_is_shown() {
 /// The document of a server that is made but not started: it comes from the options.
 fn document(options: Options) -> Value {
     let server = Server::new(options.into(), Arc::new(Logger::new())).expect("a server");
-    serde_json::to_value(varz(&server)).expect("plain data")
+    serde_json::to_value(varz(server.services())).expect("plain data")
 }
 
 #[test]
@@ -290,7 +290,7 @@ fn other_servers_of_the_configuration_are_shown_without_credentials() {
     let server = Server::new(options.into(), Arc::new(Logger::new())).expect("a server");
     // What one document shows does not depend on what was done with another.
     for _ in 0..2 {
-        let v = serde_json::to_value(varz(&server)).expect("plain data");
+        let v = serde_json::to_value(varz(server.services())).expect("plain data");
         assert_eq!(
             v["cluster"],
             json!({
@@ -321,7 +321,8 @@ fn other_servers_of_the_configuration_are_shown_without_credentials() {
             })
         );
     }
-    let routez = serde_json::to_value(routez(&server, Subscriptions::No)).expect("plain data");
+    let routez =
+        serde_json::to_value(routez(server.services(), Subscriptions::No)).expect("plain data");
     assert_eq!(routez["import"], json!({"allow": ["foo"]}));
     assert_eq!(routez["export"], json!({"allow": ["*"], "deny": ["foo", "nats"]}));
 }
@@ -410,7 +411,7 @@ fn slow_consumers_are_counted_by_kind_and_account() {
     let mut publisher = m.client("");
     let payload = "x".repeat(512 * 1024);
     // The socket buffers take some of it first.
-    while m.server.client_count() == 2 {
+    while m.server.core().client_count() == 2 {
         publisher.send(format!("PUB big {}\r\n{payload}\r\n", payload.len()));
         publisher.sync();
     }
@@ -428,7 +429,7 @@ fn slow_consumers_are_counted_by_kind_and_account() {
 fn documents_that_are_not_asked_for_over_http_are_not_counted() {
     let m = start();
     for _ in 0..10 {
-        let value = serde_json::to_value(varz(&m.server)).expect("plain data");
+        let value = serde_json::to_value(varz(m.server.services())).expect("plain data");
         assert_eq!(value["http_req_stats"], json!({}));
     }
     m.json("/connz");

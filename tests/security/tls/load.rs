@@ -168,7 +168,7 @@ fn certificates_are_replaced_under_live_clients() {
     log.configure(&LogOptions { no_log: true, ..LogOptions::default() }).unwrap();
     let server = nats_server::server::Server::new(Arc::new(options), log).unwrap();
     server.start().unwrap();
-    let address = server.address().unwrap();
+    let address = server.core().address().unwrap();
     let (old, new) = (Setup::new(&before), Setup::new(&after));
     let mut live = Secure::client(address, &old);
     live.send("SUB foo 1\r\n");
@@ -177,8 +177,9 @@ fn certificates_are_replaced_under_live_clients() {
     let mut begun = support::tls_wire::open(address);
     support::tls_wire::plain_line(&mut begun);
     let replacement = tls_options(&after.server("localhost"));
-    let replacement = ServerTls::new(&replacement, &server.options(), &server.ocsp).unwrap();
-    server.replace_tls(Some(Arc::new(replacement)));
+    let replacement =
+        ServerTls::new(&replacement, &server.core().options(), &server.connections().ocsp).unwrap();
+    server.connections().replace_tls(Some(Arc::new(replacement)));
     let mut begun = Secure::upgrade(begun, &old).unwrap();
     begun.try_greet("").unwrap();
     assert!(Secure::try_connect(address, &old).is_err());
@@ -190,7 +191,7 @@ fn certificates_are_replaced_under_live_clients() {
     }
     live.sync();
     // Without TLS new clients are plain ones, and the others stay encrypted.
-    server.replace_tls(None);
+    server.connections().replace_tls(None);
     let plain = support::Wire::open(address);
     assert!(plain.info.get("tls_required").is_none());
     live.sync();

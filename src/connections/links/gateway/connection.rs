@@ -87,7 +87,7 @@ impl Gateway {
         dialed: Option<Box<DialedGateway>>,
         io: &mut Io<'_>,
     ) -> Gateway {
-        let options = server.options();
+        let options = server.core().options();
         let (interval, max) =
             options.link_pings(options.gateway.ping_interval, options.gateway.ping_max);
         let pings = (interval.min(GATEWAY_MAX_PING_INTERVAL), max);
@@ -176,7 +176,7 @@ impl Gateway {
         let (server, name) = (&self.link_state.server, &info.server_name);
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let is_taken = !name.is_empty()
-            && (server.info().server_name == *name
+            && (server.core().info().server_name == *name
                 || peers.iter().any(|peer| peer.server_name == *name));
         if is_taken {
             self.link_state
@@ -195,7 +195,7 @@ impl Gateway {
             ..Shown::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
         };
         Arc::new(Link {
-            headers: info.headers && link_state.server.info().headers,
+            headers: info.headers && link_state.server.core().info().headers,
             traces: info.proto >= TRACES_SINCE,
             name_hash: name_hash(&info.gateway, HASH_LENGTH),
             reply_prefix: if info.gateway_nrp {
@@ -236,7 +236,7 @@ impl Gateway {
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
-        let options = server.options();
+        let options = server.core().options();
         let configured = &options.gateway;
         let own_user = (configured.username.clone(), configured.password.expose().to_owned());
         let (user, pass) = dialed.dial.endpoint.user.clone().unwrap_or(own_user);
@@ -244,7 +244,7 @@ impl Gateway {
             user,
             pass,
             tls_required: self.link_state.secured.is_some(),
-            name: server.info().server_id.clone(),
+            name: server.core().info().server_id.clone(),
             gateway: own.clone(),
             ..PeerConnect::default()
         };
@@ -275,10 +275,10 @@ impl Gateway {
         if link.filter.with_refusals(|_| ()).is_none() {
             return;
         }
-        for account in server.accounts() {
+        for account in server.core().accounts() {
             let name = account.name.as_bytes();
             if link.filter.with_refusals(|all| all.refused_subjects(name)).flatten().is_some() {
-                self.interest.subscribe(server, link, name, &ANYTHING);
+                self.interest.subscribe(server.core(), link, name, &ANYTHING);
             }
         }
         self.interest.flush();
@@ -331,7 +331,7 @@ impl Gateway {
             (Some(true), _) => {}
             (_, true) => self.interest.unsubscribe(what.account, what),
             (_, false) => {
-                self.interest.subscribe(&self.link_state.server, link, what.account, what);
+                self.interest.subscribe(self.link_state.server.core(), link, what.account, what);
             }
         }
     }
@@ -347,7 +347,7 @@ impl Gateway {
     // ---- inbound connections ----
 
     fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         let configured = &options.gateway;
         let (user, password) = (&configured.username, &configured.password);
         let known: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
@@ -409,7 +409,9 @@ impl Gateway {
             self.notify_cluster();
         }
         self.gateways.with(|engine, _| engine.inbound(&name, true));
-        for other in self.gateways.gossip(&server).iter().filter(|other| other.gateway != name) {
+        for other in
+            self.gateways.gossip(server.core()).iter().filter(|other| other.gateway != name)
+        {
             link::encode::info_line(io.reply(), &other.encode());
         }
     }
@@ -417,7 +419,7 @@ impl Gateway {
     fn follow_accounts(&mut self, io: &mut Io<'_>) {
         let Some((encoder, interest_sender)) = &mut self.told else { return };
         interest_sender.follow_all(
-            &self.link_state.server,
+            self.link_state.server.core(),
             |_| true,
             |account| {
                 encoder.begin(io.reply(), &BASE64.encode(account.name.as_bytes()));
@@ -436,7 +438,7 @@ impl Gateway {
 
     /// Updates the interest of both sides after accounts were added or removed.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
-        self.interest.accounts_changed(&self.link_state.server);
+        self.interest.accounts_changed(self.link_state.server.core());
         self.assume_interest();
         self.follow_accounts(io);
     }
@@ -536,7 +538,7 @@ impl LinkInput for Gateway {
         message: &link::Message<'_>,
     ) {
         let server = &self.link_state.server;
-        let Some(account) = self.interest.account(server, message.account) else {
+        let Some(account) = self.interest.account(server.core(), message.account) else {
             if self.told.is_some()
                 && self.refused.len() < MAX_REFUSED
                 && self.refused.insert(message.account.into())
@@ -579,7 +581,7 @@ impl LinkInput for Gateway {
         };
         let mut share = || input.slice(start, len);
         if message.routed_by().starts_with(b"_GR_.") {
-            match self.gateways.leads(server, message.routed_by()) {
+            match self.gateways.leads(server.core(), message.routed_by()) {
                 ReplyRoute::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;

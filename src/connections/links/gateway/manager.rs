@@ -13,6 +13,7 @@ use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
 use crate::core::delivery::Kind;
 use crate::core::peers::link::Link;
+use crate::core::server::ServerCore;
 use cluster::links::Endpoint;
 use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
 use cluster::links::gateways::replies::{self, HASH_LENGTH};
@@ -138,9 +139,9 @@ impl Gateways {
             reject_unknown: configured.reject_unknown,
         };
         let cluster_hash = name_hash(&configured.name, HASH_LENGTH);
-        let server_hash = name_hash(&server.info().server_id, HASH_LENGTH);
+        let server_hash = name_hash(&server.core().info().server_id, HASH_LENGTH);
         let state = State {
-            engine: Engine::new(settings, server.random_below(u64::MAX)),
+            engine: Engine::new(settings, server.core().random_below(u64::MAX)),
             outbound: HashMap::new(),
             stopped: false,
         };
@@ -175,7 +176,7 @@ impl Gateways {
 
     /// Builds the INFO that this server sends to other clusters.
     pub fn own_info(&self, server: &ServerConnections) -> Info {
-        let (own, options) = (server.info(), server.options());
+        let (own, options) = (server.core().info(), server.core().options());
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> = peers.into_iter().map(|peer| peer.gateway_url).collect();
         urls.push(self.url());
@@ -243,7 +244,7 @@ impl Gateways {
     }
 
     /// Resolves the destination of a routed reply subject.
-    pub fn leads<'a>(&self, server: &ServerConnections, subject: &'a [u8]) -> ReplyRoute<'a> {
+    pub fn leads<'a>(&self, server: &ServerCore, subject: &'a [u8]) -> ReplyRoute<'a> {
         let Some(way) = replies::routed_reply(subject) else { return ReplyRoute::Nowhere };
         if way.cluster != self.cluster_hash.as_bytes() {
             return ReplyRoute::Nowhere;
@@ -261,7 +262,7 @@ impl Gateways {
     }
 
     /// Builds one INFO for each known remote cluster, to send to routes and to other gateways.
-    pub fn gossip(&self, server: &ServerConnections) -> Vec<Info> {
+    pub fn gossip(&self, server: &ServerCore) -> Vec<Info> {
         let own = server.info().server_id.clone();
         let state = self.state.lock();
         let others = state.engine.others().filter(|(_, urls)| !urls.is_empty());
@@ -326,7 +327,7 @@ impl Gateways {
             }
         });
         if let Err(e) = started {
-            server.log.errorf(format_args!("No thread to connect to a gateway: {e}"));
+            server.core().log.errorf(format_args!("No thread to connect to a gateway: {e}"));
             self.with(|engine, now| engine.failed(&name, now));
         }
     }
@@ -336,18 +337,18 @@ impl Gateways {
         let kind = if due.explicit { "explicit" } else { "implicit" };
         let attempt = due.attempt;
         let what = format!("{kind} gateway \"{name}\" ({at}) at {at} (attempt {attempt})");
-        let reported = is_reported(&server.options(), attempt, due.again);
+        let reported = is_reported(&server.core().options(), attempt, due.again);
         if reported {
-            server.log.noticef(format_args!("Connecting to {what}"));
+            server.core().log.noticef(format_args!("Connecting to {what}"));
         } else {
-            server.log.debugf(format_args!("Connecting to {what}"));
+            server.core().log.debugf(format_args!("Connecting to {what}"));
         }
-        match dial(at, server.random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
+        match dial(at, server.core().random_below(u64::MAX), DIAL_TIMEOUT, |_| false) {
             Ok((stream, address)) => {
                 let tls = self.tls().to(name);
                 let index = server.reactors.choose();
                 match server.reactors.get(index) {
-                    Some(reactor) if !server.is_shutting_down() => {
+                    Some(reactor) if !server.core().is_shutting_down() => {
                         let dialed = Box::new(DialedGateway { dial: due, tls });
                         let stream = TcpStream::from_std(stream);
                         reactor.send(Message::AdoptGateway(dialed, stream, address));
@@ -358,9 +359,9 @@ impl Gateways {
             Err(error) => {
                 let text = format_args!("Error connecting to {what}: {error}");
                 if reported {
-                    server.log.errorf(text);
+                    server.core().log.errorf(text);
                 } else {
-                    server.log.debugf(text);
+                    server.core().log.debugf(text);
                 }
                 self.with(|engine, now| engine.failed(name, now));
             }

@@ -14,6 +14,7 @@ use crate::connections::server::{HubEvent, ServerConnections};
 use crate::connections::worker::Message;
 use crate::core::account::Account;
 use crate::core::server::Notice;
+use crate::core::server::ServerCore;
 use cluster::links::Endpoint;
 use cluster::links::leafnodes::LOOP_MARK;
 use cluster::links::leafnodes::remotes::{Dial, Place, Remotes};
@@ -195,13 +196,13 @@ impl Leafnodes {
         let tls = LeafTls::new(server, options)?;
         let (mut remotes, mut places) = (Vec::new(), Vec::new());
         for (at, (remote, tls)) in configured.remotes.iter().zip(&tls.remotes).enumerate() {
-            log_restrictions(server, remote);
+            log_restrictions(server.core(), remote);
             places.push(place(remote));
             let (options, tls) = (remote.clone(), tls.clone());
             remotes.push(Arc::new(Remote { place: at, options, tls }));
         }
         let reconnect = reconnect_interval(options);
-        let seed = server.random_below(u64::MAX);
+        let seed = server.core().random_below(u64::MAX);
         let engine = Engine { remotes: Remotes::new(places, reconnect, seed), stopped: false };
         Ok(Some(Leafnodes {
             engine: Mutex::new(engine),
@@ -240,7 +241,7 @@ impl Leafnodes {
                 next += usize::from(is_new);
                 let stays = known.is_some_and(|old| keeps_connection(&old.options, options));
                 if !stays {
-                    log_restrictions(server, options);
+                    log_restrictions(server.core(), options);
                     engine.remotes.set(number, place(options), now);
                     // A new remote may be connected before the others are closed.
                     closed.extend((!is_new).then_some(number));
@@ -311,7 +312,7 @@ impl Leafnodes {
     /// Where leafnodes can connect: here, and to other servers of the cluster.
     pub fn urls(&self, server: &ServerConnections) -> Vec<String> {
         let own = self.acceptor.as_ref().map(Acceptor::url);
-        let own = own.filter(|_| !server.options().leafnode.no_advertise);
+        let own = own.filter(|_| !server.core().options().leafnode.no_advertise);
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> =
             own.into_iter().chain(peers.into_iter().flat_map(|peer| peer.leafnode_urls)).collect();
@@ -321,7 +322,7 @@ impl Leafnodes {
     }
 
     /// Returns this server's loop detection subject for the account, creating it on first use.
-    pub fn mark(&self, server: &ServerConnections, account: &Account) -> Arc<[u8]> {
+    pub fn mark(&self, server: &ServerCore, account: &Account) -> Arc<[u8]> {
         let mut marks = self.marks.lock();
         let make = || [LOOP_MARK, server.random_text(MARK_LENGTH).as_bytes()].concat().into();
         marks.entry(account.id).or_insert_with(make).clone()
@@ -366,7 +367,7 @@ impl Leafnodes {
             }
         });
         if let Err(e) = started {
-            server.log.errorf(format_args!("No thread to connect as a leafnode: {e}"));
+            server.core().log.errorf(format_args!("No thread to connect as a leafnode: {e}"));
             self.with(|remotes, now| remotes.failed(place, now));
         }
     }
@@ -380,12 +381,13 @@ impl Leafnodes {
             );
             server.hub_event(HubEvent::Down(account, delay));
         }
-        let (name, options) = (&due.endpoint.address, server.options());
+        let (name, options) = (&due.endpoint.address, server.core().options());
         let timeout = dial_timeout(&options, &remote.options);
         server
+            .core()
             .log
             .debugf(format_args!("Trying to connect as leafnode to remote server on \"{name}\""));
-        let (proxy, random) = (&remote.options.proxy, server.random_below(u64::MAX));
+        let (proxy, random) = (&remote.options.proxy, server.core().random_below(u64::MAX));
         let dialed = if proxy.url.is_empty() {
             dial(name, random, timeout, |_| false)
         } else {
@@ -397,7 +399,7 @@ impl Leafnodes {
                 let dialed = DialedLeaf { remote, endpoint, tls };
                 let index = server.reactors.choose();
                 match server.reactors.get(index) {
-                    Some(reactor) if !server.is_shutting_down() => {
+                    Some(reactor) if !server.core().is_shutting_down() => {
                         let stream = TcpStream::from_std(stream);
                         reactor.send(Message::AdoptLeaf(Box::new(dialed), stream, address));
                     }
@@ -411,9 +413,9 @@ impl Leafnodes {
                      {attempt}): {error}"
                 );
                 if is_reported(&options, attempt, due.again) {
-                    server.log.errorf(text);
+                    server.core().log.errorf(text);
                 } else {
-                    server.log.debugf(text);
+                    server.core().log.debugf(text);
                 }
                 self.with(|remotes, now| remotes.failed(due.place, now));
             }

@@ -74,7 +74,7 @@ impl Route {
         dialed: Option<Box<Dialed>>,
         io: &mut Io<'_>,
     ) -> Route {
-        let options = server.options();
+        let options = server.core().options();
         let (interval, max) =
             options.link_pings(options.cluster.ping_interval, options.cluster.ping_max);
         let pings = (interval.min(ROUTE_MAX_PING_INTERVAL), max);
@@ -150,7 +150,7 @@ impl Route {
                 Command::Send(bytes) => io.reply().extend_from_slice(&bytes),
                 Command::Ping => self.link_state.ping(io),
                 Command::Compress(committed) => {
-                    let options = self.link_state.server.options();
+                    let options = self.link_state.server.core().options();
                     let configured = &options.cluster.compression;
                     let follows = mode(configured, Mode::Accept) == Mode::Auto;
                     self.link_state.compress(
@@ -249,7 +249,7 @@ impl Route {
     /// After a reload, closes the route if its password or key is no longer accepted.
     pub fn reloaded(&mut self, io: &mut Io<'_>) {
         self.link_state.check_pins(io, self.cluster.tls());
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         if !self.login.holds_with((&options.cluster.username, &options.cluster.password)) {
             self.link_state.refuse(
                 io,
@@ -276,13 +276,14 @@ impl Route {
             encoder.notify(&mut lines, &account.name, &subscribed(subscription), 0, true);
         });
         self.link_state.send(io, &lines);
-        interest_sender
-            .follow_all(&self.link_state.server, wanted, |account| encoder.begin(&account.name));
+        interest_sender.follow_all(self.link_state.server.core(), wanted, |account| {
+            encoder.begin(&account.name)
+        });
     }
 
     /// Updates the interest of both sides after accounts were added or removed.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
-        self.interest.accounts_changed(&self.link_state.server);
+        self.interest.accounts_changed(self.link_state.server.core());
         self.follow_accounts(io);
     }
 
@@ -320,7 +321,7 @@ impl Route {
     }
 
     fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         let cluster = &options.cluster;
         let (user, password) = (&cluster.username, &cluster.password);
         let (tls, secured) = (cluster.tls.as_ref(), self.link_state.secured.as_ref());
@@ -392,11 +393,16 @@ impl LinkInput for Route {
                 if !in_use.permissions.exports(what.subject) {
                     return;
                 }
-                if !self.interest.subscribe(&self.link_state.server, &in_use.link, account, &what) {
+                if !self.interest.subscribe(
+                    self.link_state.server.core(),
+                    &in_use.link,
+                    account,
+                    &what,
+                ) {
                     if self.link_state.server.gateways().is_some() {
                         // A remote cluster learns this whole cluster's interest from the one server it dials, so
                         // that server needs the account.
-                        self.interest.fetch_account(&self.link_state.server, account);
+                        self.interest.fetch_account(self.link_state.server.core(), account);
                     }
                     let (account, subject) =
                         (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
@@ -450,7 +456,9 @@ impl LinkInput for Route {
             Place::Account(account) => account.as_bytes(),
             _ => message.account,
         };
-        let Some(account) = self.interest.account(&self.link_state.server, account) else { return };
+        let Some(account) = self.interest.account(self.link_state.server.core(), account) else {
+            return;
+        };
         self.traffic.add(fanout, &self.link_state, account, message.payload.len());
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let mut origin = Origin {
@@ -489,8 +497,9 @@ impl LinkInput for Route {
         if message.routed_by().starts_with(b"_GR_.") {
             // The reply to a request that a client of this server has sent to another cluster.
             let server = &self.link_state.server;
-            let Some(ReplyRoute::Here(subject)) =
-                server.gateways().map(|gateways| gateways.leads(server, message.routed_by()))
+            let Some(ReplyRoute::Here(subject)) = server
+                .gateways()
+                .map(|gateways| gateways.leads(server.core(), message.routed_by()))
             else {
                 return;
             };

@@ -16,6 +16,7 @@ use crate::connections::links::gateway::manager::Gateways;
 use crate::connections::links::tls::LinkTls;
 use crate::connections::server::ServerConnections;
 use crate::connections::worker::Message;
+use crate::core::server::ServerCore;
 use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
 use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
 use cluster::links::routes::{Command, Dial, Effect, Peer, Routes, Settings};
@@ -108,7 +109,7 @@ fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLists> {
 }
 
 /// Where clients can connect to this server.
-fn own_connect_urls(server: &ServerConnections, options: &Options) -> Vec<String> {
+fn own_connect_urls(server: &ServerCore, options: &Options) -> Vec<String> {
     if options.no_client_port {
         return Vec::new();
     }
@@ -122,7 +123,7 @@ fn own_connect_urls(server: &ServerConnections, options: &Options) -> Vec<String
 
 /// Builds the route engine's settings from the options.
 pub fn settings(server: &ServerConnections, options: &Options, address: SocketAddr) -> Settings {
-    let own = server.info();
+    let own = server.core().info();
     let cluster = &options.cluster;
     let (mut host, mut port, mut ip) =
         (cluster.host.clone(), i64::from(address.port()), String::new());
@@ -137,7 +138,7 @@ pub fn settings(server: &ServerConnections, options: &Options, address: SocketAd
     let tls = cluster.tls.is_some();
     // Peers pass these URLs on to their clients, so `no_advertise` withholds them.
     let connect_urls =
-        if cluster.no_advertise { Vec::new() } else { own_connect_urls(server, options) };
+        if cluster.no_advertise { Vec::new() } else { own_connect_urls(server.core(), options) };
     let info = Info {
         server_id: own.server_id.clone(),
         server_name: own.server_name.clone(),
@@ -178,7 +179,7 @@ pub fn settings(server: &ServerConnections, options: &Options, address: SocketAd
         ..Info::default()
     };
     let mut pinned_accounts = cluster.pinned_accounts.clone();
-    let system = server.system_account_name();
+    let system = server.core().system_account_name();
     if cluster.pool_size > 0 && !system.is_empty() && !pinned_accounts.contains(&system) {
         pinned_accounts.push(system);
     }
@@ -273,8 +274,8 @@ impl Cluster {
                 }
                 Effect::Left(_) | Effect::Leaving(_) => self.peers_changed(server),
                 Effect::Named(name) => {
-                    server.log.noticef(format_args!("Cluster name updated to {name}"));
-                    server.change_info(|info| info.cluster = name);
+                    server.core().log.noticef(format_args!("Cluster name updated to {name}"));
+                    server.core().change_info(|info| info.cluster = name);
                     if let Some(leafnodes) = server.leafnodes() {
                         // Hubs know this server's interest by the name of its cluster.
                         leafnodes.reconnect_all(server);
@@ -282,7 +283,7 @@ impl Cluster {
                 }
                 Effect::Gateway(info) => match server.gateways() {
                     Some(_) if info.gateway_cmd != ANNOUNCES_GATEWAY => {
-                        server.log.errorf(format_args!(
+                        server.core().log.errorf(format_args!(
                             "Unknown command {} from server {}",
                             info.gateway_cmd, info.server_id
                         ))
@@ -290,7 +291,7 @@ impl Cluster {
                     Some(gateways) => {
                         gateways.told_of(&info, false);
                     }
-                    None => server.log.errorf(format_args!(
+                    None => server.core().log.errorf(format_args!(
                         "Received information about gateway {:?} from a route, but gateway is not \
                          configured",
                         info.gateway
@@ -304,7 +305,7 @@ impl Cluster {
     /// Sends the known gateways to the other servers of the cluster.
     pub fn announce_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
         let mut lines = Vec::new();
-        for info in gateways.gossip(server) {
+        for info in gateways.gossip(server.core()) {
             parser::link::encode::info_line(&mut lines, &info.encode());
         }
         if !lines.is_empty() {
@@ -317,7 +318,7 @@ impl Cluster {
         if server.gateways().is_some() || server.leafnodes().is_some() {
             server.reactors.notify_all(|| Message::PeersChanged);
         }
-        let options = server.options();
+        let options = server.core().options();
         // Held to the end, so that the INFO of clients is made from the latest list.
         let mut known = self.peer_urls.lock();
         let mut urls: [BTreeSet<String>; 2] = Default::default();
@@ -326,10 +327,10 @@ impl Cluster {
             urls[1].extend(peer.ws_connect_urls);
         }
         if urls != *known {
-            let own = own_connect_urls(server, &options);
+            let own = own_connect_urls(server.core(), &options);
             let others: Vec<String> =
                 urls[0].iter().filter(|url| !own.contains(url)).cloned().collect();
-            server.change_info(|info| info.connect_urls = [own, others].concat());
+            server.core().change_info(|info| info.connect_urls = [own, others].concat());
             server.reactors.notify_all(|| Message::InfoChanged);
             *known = urls;
         }
@@ -439,7 +440,7 @@ fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpo
     if let Err(e) = started
         && let Some(cluster) = server.cluster()
     {
-        server.log.errorf(format_args!("No thread to connect to a route: {e}"));
+        server.core().log.errorf(format_args!("No thread to connect to a route: {e}"));
         cluster.with(server, |routes, now| routes.dial_failed(&again, now));
     }
 }
@@ -447,17 +448,17 @@ fn dial_in_thread(server: &Arc<ServerConnections>, dialed: Dial, endpoint: Endpo
 fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint) {
     let Some(cluster) = server.cluster() else { return };
     let name = &endpoint.address;
-    server.log.debugf(format_args!("Trying to connect to route on {name}"));
+    server.core().log.debugf(format_args!("Trying to connect to route on {name}"));
     let port = cluster.address.port();
     let own = interface_addresses();
     let is_own =
         |address: &SocketAddr| address.port() == port && own.contains(&address.ip().to_canonical());
-    match dial(name, server.random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
+    match dial(name, server.core().random_below(u64::MAX), DIAL_TIMEOUT, is_own) {
         Ok((stream, address)) => {
             let dialed = Box::new(Dialed { dial: wanted, name: name.clone() });
             let index = server.reactors.choose();
             match server.reactors.get(index) {
-                Some(reactor) if !server.is_shutting_down() => {
+                Some(reactor) if !server.core().is_shutting_down() => {
                     let stream = TcpStream::from_std(stream);
                     reactor.send(Message::AdoptRoute(dialed, stream, address));
                 }
@@ -469,10 +470,11 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
             let text =
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
             // Every server is meant to be among its own routes. The name may get more addresses later.
-            if error != ONLY_ITSELF && is_reported(&server.options(), attempt, wanted.again) {
-                server.log.errorf(text);
+            if error != ONLY_ITSELF && is_reported(&server.core().options(), attempt, wanted.again)
+            {
+                server.core().log.errorf(text);
             } else {
-                server.log.debugf(text);
+                server.core().log.debugf(text);
             }
             cluster.with(server, |routes, now| routes.dial_failed(&wanted, now));
         }

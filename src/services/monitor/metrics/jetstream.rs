@@ -94,8 +94,8 @@ pub(super) fn all(
     consumers: bool,
 ) -> Result<(), String> {
     let document = Value::Object(fields(&jsz(server, &JszOptions::default())?));
-    let info = server.info();
-    let options = server.options();
+    let info = server.core().info();
+    let options = server.core().options();
     let name = info.server_name.as_str();
     if let Some(handle) = running(server) {
         figures.histogram("jetstream_sync_seconds", &handle.sync_durations(), NANOS_PER_SECOND);

@@ -2,8 +2,8 @@
 
 use crate::base::format::since;
 use crate::core::peers::ClientShared;
+use crate::core::server::ServerCore;
 use crate::services::monitor::history::{Counters, rates};
-use crate::services::server::ServerServices;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -36,7 +36,7 @@ pub(super) struct Client {
 
 impl Clients {
     /// Samples all connections. The rates of one that `previous` lacks are those since it connected.
-    pub fn sample(server: &ServerServices, previous: Option<&Clients>) -> Clients {
+    pub fn sample(server: &ServerCore, previous: Option<&Clients>) -> Clients {
         let at = Instant::now();
         let passed = previous.map_or(Duration::MAX, |it| at.saturating_duration_since(it.at));
         let (mut all, mut counters, mut total) = (Vec::new(), HashMap::new(), [0.0; 4]);

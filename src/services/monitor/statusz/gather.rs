@@ -138,11 +138,11 @@ pub(super) fn gather(server: &ServerServices) -> Gathered {
             servers.insert(nodes.names(&[*peer]), Report { id, ..Report::default() });
         }
     }
-    for link in server.links.of_kind(Kind::Router) {
+    for link in server.core().links.of_kind(Kind::Router) {
         servers.entry(link.shown.server_name.clone()).or_default().id =
             link.shown.server_id.clone();
     }
-    let info = server.info();
+    let info = server.core().info();
     let own = Report { id: info.server_id.clone(), is_own: true, ..Report::default() };
     servers.insert(info.server_name.clone(), own);
 

@@ -22,6 +22,7 @@ pub use reports::extended_varz;
 
 use super::response::{self, Response};
 use crate::base::http::query::Query;
+use crate::connections::server::ServerConnections;
 use crate::services::server::ServerServices;
 use parking_lot::{Condvar, Mutex};
 use parser::compat::json_write;
@@ -147,7 +148,7 @@ pub fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, 
 }
 
 /// Days until the certificate for clients expires, rounded down; `None` without one.
-pub fn certificate_days(server: &ServerServices) -> Option<i64> {
+pub fn certificate_days(server: &ServerConnections) -> Option<i64> {
     const DAY: i64 = 86_400;
     let end = server.tls()?.not_after?;
     let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);

@@ -22,7 +22,7 @@ pub fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
     let status_page = Extension {
         free_disk: jetstream.and_then(|handle| free_disk(&handle)),
         syncs: syncs.map_or((0, 0), |syncs| (syncs.count, syncs.sum)),
-        certificate_days: certificate_days(server),
+        certificate_days: certificate_days(server.connections()),
         traffic: server.monitor.history.rates(),
     };
     Extended { varz: varz::varz(server), status_page }

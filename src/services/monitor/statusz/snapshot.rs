@@ -95,7 +95,7 @@ impl Snapshot {
         let streams = assets.stream_rows(&servers, previous.map_or(&[], |it| &it.streams));
         let consumers = assets.consumer_rows(&servers, previous.map_or(&[], |it| &it.consumers));
         let links = links::rows(&gathered.servers);
-        let clients = Clients::sample(server, previous.map(|it| &it.clients));
+        let clients = Clients::sample(server.core(), previous.map(|it| &it.clients));
 
         // This server's own view of the meta group, or that of another if it is no member.
         let mut reports: Vec<&Report> = gathered.servers.values().collect();
@@ -115,7 +115,7 @@ impl Snapshot {
         alerts.sort_by_key(|alert| std::cmp::Reverse(alert.level));
         alerts.truncate(MAX_ALERTS);
 
-        let info = server.info();
+        let info = server.core().info();
         let summary = Summary {
             server: info.server_name.clone(),
             cluster: info.cluster.clone(),

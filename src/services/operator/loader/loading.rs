@@ -259,7 +259,7 @@ impl AccountLoader {
         if let Some(requested) = look_up.requested.take() {
             requested.interest.end();
         }
-        let log = &self.server.log;
+        let log = &self.server.core().log;
         let line =
             format!("Account [{name}] fetch took {}", parser::compat::duration::GoDuration(took));
         if took > SLOW_FETCH {
@@ -273,12 +273,12 @@ impl AccountLoader {
             && !self.is_loaded(name)
             && fetched.as_ref().is_ok_and(is_expired)
         {
-            self.server.account_registry().get_or_make(name).set_expired(true);
+            self.server.core().account_registry().get_or_make(name).set_expired(true);
         }
         if let Err(error) = &fetched {
             log.warnf(format_args!("Account fetch failed: {error}"));
         }
-        let expired = self.server.account(name).filter(|account| account.is_expired());
+        let expired = self.server.core().account(name).filter(|account| account.is_expired());
         let before = expired.and_then(|account| account.trust());
         let verified = fetched.and_then(|token| {
             if before.is_some_and(|trust| trust.token == token)
@@ -352,7 +352,7 @@ impl AccountLoader {
                 self.loading.updates.get(name).copied() == update
             } else {
                 // Another load may have applied this account already.
-                let present = self.server.account(name).filter(|a| a.trust().is_some());
+                let present = self.server.core().account(name).filter(|a| a.trust().is_some());
                 // Reapplying the same claims would not renew an expired account.
                 present.is_none_or(|account| {
                     let before = account.trust().map(|trust| trust.token.clone());
@@ -372,7 +372,7 @@ impl AccountLoader {
         if self.loading.updates.get(&wanted).copied() == update {
             self.loading.updates.remove(&wanted);
         }
-        let result = result.and_then(|()| match self.server.account(&wanted) {
+        let result = result.and_then(|()| match self.server.core().account(&wanted) {
             Some(account) if update.is_none() && account.is_expired() => {
                 Err("account expired".to_owned())
             }
@@ -394,7 +394,7 @@ impl AccountLoader {
     /// Makes the logins of a new account wait until its load is settled, and so JetStream answers its requests.
     fn hold_logins(&mut self, name: &str, load: u64) {
         if self.server.jetstream().is_some() {
-            let account = self.server.account_registry().get_or_make(name);
+            let account = self.server.core().account_registry().get_or_make(name);
             account.is_opening.store(true, Ordering::Relaxed);
             let before = self.loading.opening.remove(name);
             let waiters = before.map(|before| before.waiters).unwrap_or_default();
@@ -404,12 +404,17 @@ impl AccountLoader {
 
     /// What JetStream has to know of an account whose claims are in force.
     fn jetstream_facts(&self, name: &str) -> Option<AccountSpec> {
-        let account = self.server.account(name)?;
-        if self.server.is_system_account(&account) {
+        let account = self.server.core().account(name)?;
+        if self.server.core().is_system_account(&account) {
             return None;
         }
         let limits = account.trust()?.jetstream.clone();
-        Some(crate::services::jetstream::facts(&account, &self.server.options(), limits, false))
+        Some(crate::services::jetstream::facts(
+            &account,
+            &self.server.core().options(),
+            limits,
+            false,
+        ))
     }
 
     /// Completes a load by reporting its result to everything that waits for it.
@@ -438,7 +443,7 @@ impl AccountLoader {
         self.loading.bootstrapping = false;
         if done {
             self.next_bootstrap = None;
-            self.server.log.noticef(format_args!("System account fetched and updated"));
+            self.server.core().log.noticef(format_args!("System account fetched and updated"));
         } else {
             self.next_bootstrap = Some(Instant::now() + BOOTSTRAP_INTERVAL);
         }

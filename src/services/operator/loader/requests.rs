@@ -46,7 +46,7 @@ impl AccountLoader {
             Resolver::Cache(directory) => Some(("some", directory)),
         };
         if let Some((what, directory)) = directory {
-            self.server.log.noticef(format_args!(
+            self.server.core().log.noticef(format_args!(
                 "Managing {what} jwt in exclusive directory {}",
                 directory.path().display()
             ));
@@ -63,9 +63,11 @@ impl AccountLoader {
         for (subject, queue, tag) in wanted {
             match system.subscribe(subject.as_bytes(), queue.map(str::as_bytes), tag) {
                 Ok(interest) => self.subscriptions.push(interest),
-                Err(e) => {
-                    self.server.log.errorf(format_args!("error setting up update handling: {e}"))
-                }
+                Err(e) => self
+                    .server
+                    .core()
+                    .log
+                    .errorf(format_args!("error setting up update handling: {e}")),
             }
         }
     }
@@ -116,7 +118,8 @@ impl AccountLoader {
             Ok(token) => token,
             Err(outcome) => return Some(outcome),
         };
-        let Some(known) = self.server.account(account).filter(|a| a.trust().is_some()) else {
+        let Some(known) = self.server.core().account(account).filter(|a| a.trust().is_some())
+        else {
             return Some((of, "jwt update skipped", Ok(())));
         };
         let updated = OnLoaded::Answer(message.reply.to_vec(), (of.clone(), "jwt updated", Ok(())));
@@ -203,14 +206,14 @@ impl AccountLoader {
         }
         self.update_from_resolver(account, then).map_err(|error| {
             let account = quote(account);
-            self.server.log.errorf(format_args!(
+            self.server.core().log.errorf(format_args!(
                 "DirResolver - Update for account {account} resulted in error {error}"
             ));
         })
     }
 
     pub(super) fn respond(&mut self, reply: &[u8], outcome: Outcome) {
-        updates::log(&self.server.log, &outcome);
+        updates::log(&self.server.core().log, &outcome);
         if !reply.is_empty() {
             let body = updates::encode(self.server_part(), &outcome);
             self.send(reply, b"", &body);
@@ -219,7 +222,7 @@ impl AccountLoader {
 
     fn server_part(&mut self) -> ServerInfo {
         self.sequence += 1;
-        ServerInfo::stamp(&self.server, self.sequence)
+        ServerInfo::stamp(self.server.core(), self.sequence)
     }
 
     fn send_json(&mut self, subject: &[u8], value: &impl Serialize) {
@@ -242,7 +245,10 @@ impl AccountLoader {
         let found = self.resolver.directory().and_then(|d| d.load(account, unix_now()));
         if found.is_none() {
             let account = quote(account);
-            self.server.log.debugf(format_args!("DirResolver - Could not find account {account}"));
+            self.server
+                .core()
+                .log
+                .debugf(format_args!("DirResolver - Could not find account {account}"));
         }
         self.send(message.reply, b"", found.unwrap_or_default().as_bytes());
     }
@@ -293,7 +299,7 @@ impl AccountLoader {
                 }
                 Err(error) => {
                     let text = "DirResolver - Merging resulted in error";
-                    self.server.log.errorf(format_args!("{text}: {error}"));
+                    self.server.core().log.errorf(format_args!("{text}: {error}"));
                 }
             }
         }
@@ -319,6 +325,7 @@ impl AccountLoader {
         let Some(directory) = self.resolver.directory() else { return };
         let data = directory.accounts(unix_now());
         self.server
+            .core()
             .log
             .debugf(format_args!("list request responded with {} account ids", data.len()));
         let server = self.server_part();
@@ -353,7 +360,7 @@ impl AccountLoader {
     }
 
     fn response_text(&mut self, reply: &[u8], text: &str, result: Result<(), String>) {
-        let log = self.server.log.clone();
+        let log = self.server.core().log.clone();
         let failed = result.as_ref().err().map(|error| format!("{text} - {error}"));
         match &failed {
             None => log.debugf(format_args!("{text}")),
@@ -390,7 +397,7 @@ impl AccountLoader {
         let Some(list) = claims.data.get("accounts").and_then(serde_json::Value::as_array) else {
             return (by, refuse("malformed request"));
         };
-        let system = self.server.system_account_name();
+        let system = self.server.core().system_account_name();
         let mut accounts = Vec::new();
         for entry in list {
             let account = entry.as_str().filter(|a| nkey::is_public(KeyType::Account, a));

@@ -65,14 +65,15 @@ impl Leaf {
         o.version = connect.version.as_str().into();
         o.proxy_sig.clone_from(&connect.proxy_sig);
         let server = self.link_state.server.clone();
-        if server.authenticator().operators().is_some() {
+        if server.core().authenticator().operators().is_some() {
             o.jwt.clone_from(&connect.jwt);
         }
         self.connect = Some(Box::new(connect));
-        let options = server.options();
+        let options = server.core().options();
         let own = &options.leafnode;
-        let account = |name: &str| server.account_or_global(Some(name).filter(|n| !n.is_empty()));
-        let vouched = match server.authenticator().vouched_for(&self.login) {
+        let account =
+            |name: &str| server.core().account_or_global(Some(name).filter(|n| !n.is_empty()));
+        let vouched = match server.core().authenticator().vouched_for(&self.login) {
             Ok(key) => key,
             Err(denial) => return self.denied_because(io, &denial),
         };
@@ -149,7 +150,7 @@ impl Leaf {
             Check::Slow(hashed) => {
                 self.checking = Some(account);
                 io.pause();
-                self.link_state.server.hash_pool.check(self.shared.clone(), hashed);
+                self.link_state.server.core().hash_pool.check(self.shared.clone(), hashed);
             }
         }
     }
@@ -189,7 +190,7 @@ impl Leaf {
                 // A certificate or a callout may have named another user than the CONNECT.
                 self.shared
                     .update_details(|details| details.user.clone_from(&self.login.options.user));
-                let server = &self.link_state.server;
+                let server = self.link_state.server.core();
                 let account = match &user {
                     Some(user) => user.account.clone(),
                     None => {
@@ -218,7 +219,7 @@ impl Leaf {
         let who = self.login.who();
         self.link_state.log(Level::Error, format_args!("authentication error{who}"));
         self.link_state.send_error(io, "Authorization Violation");
-        let server = &self.link_state.server;
+        let server = self.link_state.server.core();
         if let Some(events) = server.events() {
             let account = server.global_account();
             events.refused(&self.shared, account, denial.reason);
@@ -245,7 +246,7 @@ impl Leaf {
             io.arm(TIMER_EXPIRY, millis(time));
         }
         let server = self.link_state.server.clone();
-        let options = server.options();
+        let options = server.core().options();
         if !connect.account.is_empty() || connect.new_account {
             return self.denied(io);
         }
@@ -269,9 +270,9 @@ impl Leaf {
         let subscribe = lists(configured.and_then(|c| c.subscribe.as_ref()), false);
         let welcome = Info {
             connect_info: true,
-            max_payload: max_payload(&server, &account, &self.login),
+            max_payload: max_payload(server.core(), &account, &self.login),
             remote_account: account.name.clone(),
-            acc_is_sys: server.is_system_account(&account),
+            acc_is_sys: server.core().is_system_account(&account),
             export: publish.clone(),
             import: subscribe.clone(),
             ..self.own_info()
@@ -288,7 +289,7 @@ impl Leaf {
             responses,
             hub: !connect.is_hub,
             isolated: connect.isolate || options.leafnode.isolate_interest,
-            headers: connect.headers && server.info().headers,
+            headers: connect.headers && server.core().info().headers,
             protocol: connect.protocol,
             cluster: connect.cluster.clone(),
             server_id: connect.server_id.clone(),
@@ -313,7 +314,7 @@ impl Leaf {
                 && (&own.server_name, &own.account, &own.remote_account)
                     == (&other.server_name, &other.account, &other.remote_account)
         };
-        for other in server.links.of_kind(Kind::Leaf) {
+        for other in server.core().links.of_kind(Kind::Leaf) {
             if other.id < own.id && other.cluster == own.cluster && is_same(&other) {
                 let text = "Duplicate Remote LeafNode Connection";
                 self.link_state

@@ -48,7 +48,7 @@ impl Leaf {
         }
         let what = Interest { origin: &in_use.origin, ..*what };
         let account = in_use.account.name.as_bytes();
-        self.interest.subscribe(&self.link_state.server, &in_use.link, account, &what);
+        self.interest.subscribe(self.link_state.server.core(), &in_use.link, account, &what);
     }
 }
 
@@ -187,7 +187,7 @@ impl LinkInput for Leaf {
             Ok(confined) => confined,
             Err(refusal) => {
                 // The link stays: its server cannot know this rule, and has other clients too.
-                server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
+                server.core().stats.read_violations.fetch_add(1, Ordering::Relaxed);
                 let (quoted, text) = (quote_bytes(subject), &refusal.text);
                 let line = format_args!("Publish Violation - Subject {quoted}: {text}");
                 self.shared.error_about(subject, line);
@@ -208,7 +208,7 @@ impl LinkInput for Leaf {
             && let Some(way) = routed_reply(message.routed_by())
         {
             // A reply to a request from another cluster, or from another server of this one.
-            match gateways.leads(server, message.routed_by()) {
+            match gateways.leads(server.core(), message.routed_by()) {
                 ReplyRoute::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;

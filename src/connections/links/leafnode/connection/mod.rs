@@ -51,6 +51,7 @@ use crate::core::delivery::{Fanout, Kind, Message, Origin};
 use crate::core::peers::ClientShared;
 use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
+use crate::core::server::ServerCore;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
 use cluster::links::compression::Mode;
@@ -202,7 +203,7 @@ fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Optio
 }
 
 /// The largest payload that a leafnode of this account and user may send, in bytes.
-fn max_payload(server: &ServerConnections, account: &Account, login: &Login) -> i32 {
+fn max_payload(server: &ServerCore, account: &Account, login: &Login) -> i32 {
     let of_account = i32::try_from(limits_of(login, account).max_payload).unwrap_or(i32::MAX);
     let limits = [server.options().max_payload, of_account];
     limits.into_iter().filter(|limit| *limit >= 0).min().unwrap_or(i32::MAX)
@@ -211,16 +212,16 @@ fn max_payload(server: &ServerConnections, account: &Account, login: &Login) -> 
 /// This server's cluster name, which none of its leafnodes may share; empty if it has none.
 fn named_cluster(server: &ServerConnections) -> String {
     match server.cluster() {
-        Some(_) => server.info().cluster.clone(),
-        None => server.options().cluster.name.clone(),
+        Some(_) => server.core().info().cluster.clone(),
+        None => server.core().options().cluster.name.clone(),
     }
 }
 
 /// The cluster name that this server sends as a leafnode. A server without one uses its server name.
 fn own_cluster(server: &ServerConnections) -> String {
-    let options = server.options();
+    let options = server.core().options();
     if server.cluster().is_some() {
-        return server.info().cluster.clone();
+        return server.core().info().cluster.clone();
     }
     let configured = &options.cluster.name;
     if configured.is_empty() { options.server_name.clone() } else { configured.clone() }
@@ -237,7 +238,7 @@ impl Leaf {
         upgraded: Option<Upgraded>,
         io: &mut Io<'_>,
     ) -> Leaf {
-        let options = server.options();
+        let options = server.core().options();
         let is_websocket = upgraded.is_some()
             || dialed.as_ref().is_some_and(|dialed| dialed.remote.websocket().is_some());
         let own = Some(options.websocket.ping_interval).filter(|_| is_websocket);
@@ -279,7 +280,7 @@ impl Leaf {
                 shared.set_proxied(address);
             }
         }
-        let nonce = if dialed.is_none() { server.nonce() } else { String::new() };
+        let nonce = if dialed.is_none() { server.core().nonce() } else { String::new() };
         let compression = dialed
             .as_ref()
             .map_or(&options.leafnode.compression, |d| &d.remote.options.compression);
@@ -348,7 +349,7 @@ impl Leaf {
     /// Returns the leafnode port's TLS configuration, its `handshake_first` flag and the fallback delay.
     fn acceptor_tls(&self) -> Option<(Arc<LinkTls>, bool, Duration)> {
         let tls = self.leafnodes.tls().accepted.clone()?;
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         let configured = options.leafnode.tls.as_ref()?;
         Some((tls, configured.handshake_first, configured.handshake_first_fallback))
     }
@@ -386,7 +387,7 @@ impl Leaf {
     /// Builds the INFO that this server sends to leafnodes.
     fn own_info(&self) -> Info {
         let server = &self.link_state.server;
-        let (own, options) = (server.info(), server.options());
+        let (own, options) = (server.core().info(), server.core().options());
         let Some(acceptor) = &self.leafnodes.acceptor else { return Info::default() };
         let named = server.cluster().is_none() || !options.cluster.name.is_empty();
         Info {
@@ -403,7 +404,7 @@ impl Leaf {
             tls_required: self.websocket.is_none() && self.leafnodes.tls().accepted.is_some(),
             tls_verify: options.leafnode.tls.as_ref().is_some_and(|tls| tls.verify),
             max_payload: self.in_use.as_ref().map_or(options.max_payload, |in_use| {
-                max_payload(server, &in_use.account, &self.login)
+                max_payload(server.core(), &in_use.account, &self.login)
             }),
             jetstream: own.jetstream,
             ip: acceptor.url(),
@@ -445,7 +446,8 @@ impl Leaf {
         domain: &str,
     ) {
         let server = &self.link_state.server;
-        let (options, is_system) = (server.options(), server.is_system_account(account));
+        let (options, is_system) =
+            (server.core().options(), server.core().is_system_account(account));
         let (own, defaults) = (&options.jetstream.domain, &options.default_js_domain);
         let migrates = self
             .dialed
@@ -497,7 +499,7 @@ impl Leaf {
 
     /// Whether the account's MQTT sessions are stored in a JetStream of which the peer is no part.
     fn has_own_mqtt_sessions(&self, account: &Account, domain: &str) -> bool {
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         let own = &options.jetstream.domain;
         let is_separate = if own.is_empty() {
             // Without any domain, only the side that dials knows whether it uses or extends the other's JetStream.
@@ -524,16 +526,19 @@ impl Leaf {
         let Bound { account, mut rules, hub, .. } = bound;
         self.join_or_separate_jetstream(&mut rules, &account, domain);
         if self.has_own_mqtt_sessions(&account, domain) {
-            rules.separate_mqtt_sessions(&server.options().jetstream.domain, self.dialed.is_some());
+            rules.separate_mqtt_sessions(
+                &server.core().options().jetstream.domain,
+                self.dialed.is_some(),
+            );
         }
-        let hub_accounts = self.dialed.is_some().then(|| server.links.hub_accounts.clone());
+        let hub_accounts = self.dialed.is_some().then(|| server.core().links.hub_accounts.clone());
         if let Some(names) = &hub_accounts {
             names.lock().insert(account.name.clone(), bound.remote_account.clone());
         }
         let shown = Shown {
             account: account.name.clone(),
             remote_account: bound.remote_account,
-            hub_accounts: hub_accounts.filter(|_| server.is_system_account(&account)),
+            hub_accounts: hub_accounts.filter(|_| server.core().is_system_account(&account)),
             accepted: self.dialed.is_none(),
             isolated: bound.isolated,
             tls: self.link_state.secured.clone(),
@@ -556,7 +561,7 @@ impl Leaf {
         self.shared.update_details(|details| details.account.clone_from(&account.name));
         self.shared.set_takes_headers(bound.headers);
         account.leafnodes.fetch_add(1, Ordering::Relaxed);
-        if let Some(events) = server.events() {
+        if let Some(events) = server.core().events() {
             // A peer authenticated by the leafnode block's own credentials is not a user and gets no connect event.
             if self.dialed.is_some() || self.login.has_begun() {
                 events.connected(&self.shared, &account);
@@ -572,7 +577,7 @@ impl Leaf {
             LeafInterestEncoder::new(hub, bound.isolated, &link.cluster, rules.told.clone());
         let mut interest_sender = InterestSender::new(&self.link_state, io.egress().clone());
         interest_sender.follow(&account);
-        let mark = self.leafnodes.mark(&server, &account);
+        let mark = self.leafnodes.mark(server.core(), &account);
         let mappings = account.mappings();
         // Hubs of the same cluster must know that this is a leafnode's interest to keep it isolated.
         let origin = if link.cluster.is_empty() && hub {
@@ -605,11 +610,11 @@ impl Leaf {
         let account = &in_use.account;
         in_use.mappings = account.mappings();
         in_use.max_subscriptions = limits_of(&self.login, account).max_subscriptions;
-        let is_on = self.link_state.server.settings().read_permissions;
+        let is_on = self.link_state.server.core().settings().read_permissions;
         let restricted = self.permissions.as_ref().filter(|p| is_on && p.restrict_subscribe());
         in_use.checks_reads = restricted.is_some();
         self.shared.set_permissions(restricted, in_use.checks_reads);
-        let own = max_payload(&self.link_state.server, account, &self.login);
+        let own = max_payload(self.link_state.server.core(), account, &self.login);
         self.link_state.rules.max_payload =
             if in_use.link.is_dialed_hub() { own.max(MAX_PAYLOAD_OF_HUB) } else { own }.into();
         let services = account.service_imports();
@@ -649,7 +654,7 @@ impl Leaf {
     /// Closes the connection if its account was removed or replaced.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
         let Some(in_use) = &self.in_use else { return };
-        let now = self.link_state.server.account(&in_use.account.name);
+        let now = self.link_state.server.core().account(&in_use.account.name);
         if now.is_none_or(|now| !Arc::ptr_eq(&now, &in_use.account)) {
             self.link_state.close(io, ClosedState::MissingAccount);
         }
@@ -728,16 +733,16 @@ impl Leaf {
             if self.dialed.is_some()
                 && self.info.is_none()
                 && !matches!(cause, Cause::Layer(_))
-                && !server.is_shutting_down()
+                && !server.core().is_shutting_down()
             {
                 let text = format_args!("Error soliciting websocket connection: {}", reason.text());
                 self.link_state.log(Level::Error, text);
             }
             io.set_farewell(CloseReason { code: close_code(reason), reason: reason.text() });
         }
-        server.leafnode_closed(&self.shared, reason, subscriptions);
-        if let Some(events) = server.events() {
-            let global = server.global_account();
+        server.core().leafnode_closed(&self.shared, reason, subscriptions);
+        if let Some(events) = server.core().events() {
+            let global = server.core().global_account();
             events.disconnected(&self.shared, account.as_ref().unwrap_or(global), reason);
             if let Some(account) = &account {
                 events.connections_changed(account);

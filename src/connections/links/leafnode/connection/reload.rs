@@ -27,7 +27,7 @@ impl Leaf {
             None => {
                 let tls =
                     self.leafnodes.tls().accepted.clone().filter(|_| self.websocket.is_none());
-                (tls, self.link_state.server.options().leafnode.compression.clone())
+                (tls, self.link_state.server.core().options().leafnode.compression.clone())
             }
             Some(dialed) => {
                 // The remote was removed, and its connection is already being closed.

@@ -15,7 +15,7 @@ impl Leaf {
         let mut key = [0; 16];
         // The key only ties the response to this request, so a failure to randomize it is harmless.
         let _ = getrandom::fill(&mut key);
-        let max_payload = self.link_state.server.options().max_payload;
+        let max_payload = self.link_state.server.core().options().max_payload;
         let request = Request {
             host: dialed.endpoint.address.clone(),
             path: url.path.clone(),
@@ -110,8 +110,8 @@ impl Leaf {
     pub(super) fn present(&mut self, io: &mut Io<'_>, info: Info) {
         let Some(dialed) = &self.dialed else { return };
         let (server, options) = (&self.link_state.server, &dialed.remote.options);
-        let own = server.info();
-        let local = server.account(&options.local_account);
+        let own = server.core().info();
+        let local = server.core().account(&options.local_account);
         let has_jetstream = |account: &Arc<Account>| {
             server.has_jetstream.get().is_some_and(|has| has(&account.name))
         };
@@ -120,7 +120,7 @@ impl Leaf {
             version: VERSION.to_owned(),
             server_id: own.server_id.clone(),
             name: own.server_name.clone(),
-            domain: server.options().jetstream.domain.clone(),
+            domain: server.core().options().jetstream.domain.clone(),
             cluster: own_cluster(server),
             is_hub: options.hub,
             headers: own.headers && info.headers,
@@ -197,13 +197,13 @@ impl Leaf {
     pub(super) fn welcome(&mut self, io: &mut Io<'_>, welcome: &Info) {
         let (Some(dialed), Some(first)) = (&self.dialed, &self.info) else { return };
         let (server, options) = (&self.link_state.server, &dialed.remote.options);
-        let Some(account) = server.account(&options.local_account) else {
+        let Some(account) = server.core().account(&options.local_account) else {
             let name = &options.local_account;
             let text =
                 format_args!("Unable to lookup account {name} for solicited leafnode connection");
             self.link_state.log(Level::Error, text);
             // With an account resolver, this makes the account available for the next attempt.
-            server.fetch_account(name.clone(), self.shared.clone());
+            server.core().fetch_account(name.clone(), self.shared.clone());
             return self.link_state.close(io, ClosedState::MissingAccount);
         };
         let (export, import) = (welcome.export.as_ref(), welcome.import.as_ref());
@@ -216,8 +216,8 @@ impl Leaf {
             rules,
             responses: None,
             hub: options.hub,
-            isolated: options.local_isolation || server.options().leafnode.isolate_interest,
-            headers: first.headers && server.info().headers,
+            isolated: options.local_isolation || server.core().options().leafnode.isolate_interest,
+            headers: first.headers && server.core().info().headers,
             protocol: first.proto,
             cluster: first.cluster.clone(),
             server_id: first.server_id.clone(),
