@@ -4,6 +4,7 @@
 //! of the application (the type `Conn` of a [`Service`]); it reads into pooled blocks, hands the
 //! bytes to the state machine, and hands over what the state machine staged for any connection of
 //! the process when the read batch ends.
+#![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
 
 mod egress;

@@ -58,6 +58,7 @@ impl Mailbox {
     }
 
     /// Whether mail has come since the owner last looked.
+    #[cfg(any(test, feature = "detached"))]
     pub(crate) fn is_woken(&self) -> bool {
         self.woken.load(Ordering::Acquire)
     }

@@ -15,6 +15,7 @@
 //! - [`compat`]: JSON, durations and quoting as the reference reads and writes them.
 //! - [`websocket`]: the frames of connections over WebSocket.
 
+#![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
 
 pub mod client;

@@ -1,7 +1,5 @@
-//! Addresses as text: `host:port` parsing, what a server advertises of itself, and the counted
-//! set of what others advertised.
+//! Addresses as text: `host:port` parsing, and what a server advertises of itself.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -9,7 +7,7 @@ use crate::base::process::host::is_global_unicast;
 use parser::compat::quote::quoted;
 
 /// Joins host and port; a host that holds a colon is put in brackets.
-pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {
+pub(crate) fn join_host_port(host: &str, port: impl fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -33,7 +31,10 @@ pub enum HostPortError {
 ///
 /// # Errors
 /// When there is no text, or it is not of that form.
-pub fn parse_host_port(text: &str, default_port: u16) -> Result<(String, i64), HostPortError> {
+pub(crate) fn parse_host_port(
+    text: &str,
+    default_port: u16,
+) -> Result<(String, i64), HostPortError> {
     if text.is_empty() {
         return Err(HostPortError::Empty);
     }
@@ -93,7 +94,7 @@ fn split_host_port(text: &str) -> Result<(&str, &str), HostPortError> {
 
 /// The addresses of this machine others can reach, if `host` stands for all of them
 /// (`0.0.0.0` or `::`); None when it does not.
-pub fn non_local_ips(host: &str, interfaces: &[IpAddr]) -> Option<Vec<IpAddr>> {
+pub(crate) fn non_local_ips(host: &str, interfaces: &[IpAddr]) -> Option<Vec<IpAddr>> {
     let ip: IpAddr = host.parse().ok()?;
     if !ip.to_canonical().is_unspecified() {
         return None;
@@ -103,7 +104,7 @@ pub fn non_local_ips(host: &str, interfaces: &[IpAddr]) -> Option<Vec<IpAddr>> {
 
 /// The URLs a server advertises for a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConnectUrls {
+pub(crate) struct ConnectUrls {
     /// `host:port` texts, in order.
     pub urls: Vec<String>,
     /// The host stands for all addresses but none of them can be told to others; to be logged as
@@ -117,7 +118,7 @@ pub struct ConnectUrls {
 ///
 /// # Errors
 /// When the configured text is not `host[:port]`.
-pub fn connect_urls(
+pub(crate) fn connect_urls(
     advertise: &str,
     host: &str,
     port: u16,
@@ -139,43 +140,6 @@ pub fn connect_urls(
         return Ok(ConnectUrls { urls, is_unresolved: true });
     }
     Ok(ConnectUrls { urls: vec![join_host_port(host, port)], is_unresolved: false })
-}
-
-/// URLs learned from other servers, each with the number of servers that advertise it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CountedUrls {
-    counts: BTreeMap<String, u64>,
-}
-
-impl CountedUrls {
-    /// Counts a URL; true when it was not known before.
-    pub fn add(&mut self, url: &str) -> bool {
-        let count = self.counts.entry(url.to_owned()).or_default();
-        *count += 1;
-        *count == 1
-    }
-
-    /// Takes one count back; true when that was the last and the URL is gone.
-    pub fn remove(&mut self, url: &str) -> bool {
-        match self.counts.get_mut(url) {
-            Some(count) if *count > 1 => {
-                *count -= 1;
-                false
-            }
-            Some(_) => self.counts.remove(url).is_some(),
-            None => false,
-        }
-    }
-
-    /// The URLs, each once, in order.
-    pub fn iter(&self) -> impl Iterator<Item = &str> {
-        self.counts.keys().map(String::as_str)
-    }
-
-    /// Whether no URL is known.
-    pub fn is_empty(&self) -> bool {
-        self.counts.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -264,19 +228,5 @@ mod tests {
             let found = connect_urls("", host, 4222, &interfaces).expect("nothing to parse");
             assert_eq!(found.urls, [expected]);
         }
-    }
-
-    #[test]
-    fn urls_stay_until_the_last_count_is_taken_back() {
-        let mut urls = CountedUrls::default();
-        assert!(urls.add("a:1"));
-        assert!(!urls.add("a:1"));
-        assert!(urls.add("b:2"));
-        assert_eq!(urls.iter().collect::<Vec<_>>(), ["a:1", "b:2"]);
-        assert!(!urls.remove("a:1"));
-        assert!(urls.remove("a:1"));
-        assert!(!urls.remove("a:1"));
-        assert!(urls.remove("b:2"));
-        assert!(urls.is_empty());
     }
 }

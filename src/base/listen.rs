@@ -77,7 +77,7 @@ impl fmt::Display for ListenError {
 impl std::error::Error for ListenError {}
 
 /// `host:port`, with brackets around an IPv6 address.
-pub fn host_port(host: &str, port: u16) -> String {
+pub(crate) fn host_port(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {
@@ -90,7 +90,7 @@ pub fn host_port(host: &str, port: u16) -> String {
 ///
 /// # Errors
 /// When the host has no address, the port is no port, or the system refuses.
-pub fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), ListenError> {
+pub(crate) fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), ListenError> {
     let failed = |reason| ListenError { host: host.to_owned(), port, reason };
     let number = port.to_bind().ok_or_else(|| failed(Reason::Port))?;
     let bare = host.trim_start_matches('[').trim_end_matches(']');

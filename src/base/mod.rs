@@ -1,20 +1,20 @@
 //! What needs no running server: configuration, keys and tokens, TLS, the log, the process.
 
-pub mod advertise;
+pub(crate) mod advertise;
 pub mod closed;
 pub mod config;
-pub mod encoding;
-pub mod format;
-pub mod histogram;
+pub(crate) mod encoding;
+pub(crate) mod format;
+pub(crate) mod histogram;
 pub mod http;
 pub mod identity;
 pub mod info;
 pub mod jwt;
-pub mod listen;
+pub(crate) mod listen;
 pub mod logging;
 pub mod nkey;
 pub mod ocsp;
 pub mod oidc;
 pub mod process;
-pub mod thread_pool;
+pub(crate) mod thread_pool;
 pub mod tls;

@@ -12,7 +12,7 @@ const IDLE: Duration = Duration::from_secs(10);
 
 /// Which of the waiting jobs a free thread takes.
 #[derive(Clone, Copy, Debug)]
-pub enum Order {
+pub(crate) enum Order {
     /// The oldest. The caller bounds how many wait.
     OldestFirst,
     /// The newest. When more than so many wait, the oldest is given up.
@@ -20,7 +20,7 @@ pub enum Order {
 }
 
 /// A pool that gives jobs of type `J` to one function. Dropping it stops it.
-pub struct ThreadPool<J>(Arc<Shared<J>>);
+pub(crate) struct ThreadPool<J>(Arc<Shared<J>>);
 
 struct Shared<J> {
     name: &'static str,
@@ -40,7 +40,7 @@ struct State<J> {
 
 impl<J: Send + 'static> ThreadPool<J> {
     /// A pool of up to `max_threads` threads called `name`, none of which runs yet.
-    pub fn new(
+    pub(crate) fn new(
         name: &'static str,
         max_threads: usize,
         order: Order,
@@ -55,7 +55,7 @@ impl<J: Send + 'static> ThreadPool<J> {
     ///
     /// # Errors
     /// No thread is running and the system cannot create one; the job is dropped.
-    pub fn submit(&self, job: J) -> io::Result<Option<J>> {
+    pub(crate) fn submit(&self, job: J) -> io::Result<Option<J>> {
         let mut state = self.0.state.lock();
         if state.stopped {
             return Ok(None);
@@ -79,7 +79,7 @@ impl<J: Send + 'static> ThreadPool<J> {
 
 impl<J> ThreadPool<J> {
     /// Drops the waiting jobs. The threads end after their current ones, and are not waited for.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let mut state = self.0.state.lock();
         state.stopped = true;
         state.jobs.clear();

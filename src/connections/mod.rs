@@ -1,11 +1,11 @@
 //! The state machines that reactors run, one for each kind of connection.
 
-pub mod client;
+pub(crate) mod client;
 pub mod http;
 pub mod links;
 pub mod mqtt;
-pub mod reactors;
-pub mod server;
+pub(crate) mod reactors;
+pub(crate) mod server;
 #[cfg(test)]
 mod tests;
 pub mod websocket;

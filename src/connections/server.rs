@@ -82,10 +82,10 @@ pub enum HubEvent {
 }
 
 /// A handler for [`HubEvent`]; it must not block.
-pub type OnHubEvent = Box<dyn Fn(HubEvent) + Send + Sync>;
+pub(crate) type OnHubEvent = Box<dyn Fn(HubEvent) + Send + Sync>;
 
 /// Whether the account of that name has JetStream on this server.
-pub type HasJetStream = Box<dyn Fn(&str) -> bool + Send + Sync>;
+pub(crate) type HasJetStream = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// The connections layer of the server.
 pub struct ServerConnections {

@@ -130,7 +130,7 @@ pub(super) enum Origin {
 
 impl Origin {
     /// The listener tells the kind.
-    pub fn of(listener: Listener) -> Origin {
+    pub(super) fn of(listener: Listener) -> Origin {
         match listener {
             Listener::Route => Origin::Route(None),
             Listener::Leaf => Origin::Leaf(None),

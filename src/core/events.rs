@@ -46,7 +46,7 @@ pub trait Events: Send + Sync {
 
 /// The `server` block of everything that is published.
 #[derive(Clone, Debug, Serialize)]
-pub struct ServerInfo {
+pub(crate) struct ServerInfo {
     name: String,
     host: String,
     id: String,
@@ -77,7 +77,7 @@ const FLAG_ACCOUNT_TRAFFIC: u64 = 4;
 
 impl ServerInfo {
     /// The block of message number `seq`.
-    pub fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
+    pub(crate) fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
         let (info, options) = (server.info(), server.options());
         let jetstream = options.jetstream.enabled;
         let cluster = match options.gateway.name.as_str() {
@@ -107,7 +107,7 @@ impl ServerInfo {
 }
 
 /// The known feature flags as they are in force; unknown ones are not shown.
-pub fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
+pub(crate) fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
     let in_force = |(name, default): &(&'static str, bool)| {
         (*name, o.feature_flags.get(*name).copied().unwrap_or(*default))
     };

@@ -3,10 +3,10 @@
 pub mod account;
 pub mod auth;
 pub mod delivery;
-pub mod events;
+pub(crate) mod events;
 pub mod internal;
-pub mod latency;
-pub mod message_trace;
+pub(crate) mod latency;
+pub(crate) mod message_trace;
 pub mod peers;
-pub mod server;
+pub(crate) mod server;
 pub mod subscription;

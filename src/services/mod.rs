@@ -1,9 +1,10 @@
 //! The parts of the server that have threads of their own: JetStream, the system account, monitoring.
 
-pub mod callout;
+pub(crate) mod callout;
+#[allow(unreachable_pub)]
 pub mod jetstream;
 pub mod monitor;
-pub mod operator;
-pub mod profile;
-pub mod server;
-pub mod system;
+pub(crate) mod operator;
+pub(crate) mod profile;
+pub(crate) mod server;
+pub(crate) mod system;

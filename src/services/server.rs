@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 /// Reloads the configuration; the error is the text for the operator.
-pub type Reload = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
+pub(crate) type Reload = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// The services layer of the server.
 pub struct ServerServices {

@@ -1,5 +1,6 @@
 //! Subjects, the subscription trie and other subject-keyed structures.
 
+#![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
 
 mod arena;

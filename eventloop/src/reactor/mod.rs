@@ -15,6 +15,7 @@
 mod accept;
 mod backpressure;
 mod close;
+#[cfg(any(test, feature = "detached"))]
 mod detached;
 mod read;
 mod service;
@@ -86,7 +87,7 @@ struct Entry<C> {
     generation: u32,
     /// `None` once the service has been told of the end: the entry only drains its output.
     conn: Option<C>,
-    /// `None` for a connection that is driven by hand: see [`detached`].
+    /// `None` for a connection that is driven by hand: see `detached.rs`.
     socket: Option<Arc<TcpStream>>,
     egress: Arc<Egress>,
     carry: Vec<u8>,

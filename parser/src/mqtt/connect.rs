@@ -8,21 +8,21 @@ use crate::compat::quote::quote_bytes;
 
 /// Return codes of the CONNACK of 3.1.1.
 mod connack {
-    pub const UNACCEPTABLE_PROTOCOL_VERSION: u8 = 1;
-    pub const IDENTIFIER_REJECTED: u8 = 2;
-    pub const BAD_USER_NAME_OR_PASSWORD: u8 = 4;
+    pub(super) const UNACCEPTABLE_PROTOCOL_VERSION: u8 = 1;
+    pub(super) const IDENTIFIER_REJECTED: u8 = 2;
+    pub(super) const BAD_USER_NAME_OR_PASSWORD: u8 = 4;
     /// Not in the standard: the reference's code for a will with QoS 2 where that is switched off.
-    pub const QOS2_WILL_REJECTED: u8 = 0x10;
+    pub(super) const QOS2_WILL_REJECTED: u8 = 0x10;
 }
 
 /// Bits of the connect flags.
 mod flags {
-    pub const RESERVED: u8 = 0x01;
-    pub const CLEAN: u8 = 0x02;
-    pub const WILL: u8 = 0x04;
-    pub const WILL_RETAIN: u8 = 0x20;
-    pub const PASSWORD: u8 = 0x40;
-    pub const USER_NAME: u8 = 0x80;
+    pub(super) const RESERVED: u8 = 0x01;
+    pub(super) const CLEAN: u8 = 0x02;
+    pub(super) const WILL: u8 = 0x04;
+    pub(super) const WILL_RETAIN: u8 = 0x20;
+    pub(super) const PASSWORD: u8 = 0x40;
+    pub(super) const USER_NAME: u8 = 0x80;
 }
 
 /// A client's CONNECT packet.

@@ -11,33 +11,33 @@ pub(super) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    pub fn new(body: &'a [u8]) -> Fields<'a> {
+    pub(super) fn new(body: &'a [u8]) -> Fields<'a> {
         Fields { rest: body }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// All that is left.
-    pub fn rest(self) -> &'a [u8] {
+    pub(super) fn rest(self) -> &'a [u8] {
         self.rest
     }
 
-    pub fn byte(&mut self, field: &str) -> Result<u8, PacketError> {
+    pub(super) fn byte(&mut self, field: &str) -> Result<u8, PacketError> {
         let (byte, rest) = self.rest.split_first().ok_or_else(|| missing(field, "EOF"))?;
         self.rest = rest;
         Ok(*byte)
     }
 
-    pub fn u16(&mut self, field: &str) -> Result<u16, PacketError> {
+    pub(super) fn u16(&mut self, field: &str) -> Result<u16, PacketError> {
         let (bytes, rest) =
             self.rest.split_first_chunk().ok_or_else(|| missing(field, "unexpected EOF"))?;
         self.rest = rest;
         Ok(u16::from_be_bytes(*bytes))
     }
 
-    pub fn u32(&mut self, field: &str) -> Result<u32, PacketError> {
+    pub(super) fn u32(&mut self, field: &str) -> Result<u32, PacketError> {
         let (bytes, rest) =
             self.rest.split_first_chunk().ok_or_else(|| missing(field, "unexpected EOF"))?;
         self.rest = rest;
@@ -45,7 +45,7 @@ impl<'a> Fields<'a> {
     }
 
     /// A number of one to four bytes.
-    pub fn variable(&mut self, field: &str) -> Result<u32, PacketError> {
+    pub(super) fn variable(&mut self, field: &str) -> Result<u32, PacketError> {
         let mut value = 0;
         for at in 0..4 {
             let byte = self.byte(field)?;
@@ -58,24 +58,24 @@ impl<'a> Fields<'a> {
     }
 
     /// A length and that many bytes.
-    pub fn bytes(&mut self, field: &str) -> Result<&'a [u8], PacketError> {
+    pub(super) fn bytes(&mut self, field: &str) -> Result<&'a [u8], PacketError> {
         let len = usize::from(self.u16(field)?);
         self.take(len).ok_or_else(|| missing(field, "unexpected EOF"))
     }
 
     /// The next `len` bytes, if that many remain.
-    pub fn take(&mut self, len: usize) -> Option<&'a [u8]> {
+    pub(super) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.rest.split_at_checked(len)?;
         self.rest = rest;
         Some(taken)
     }
 
     /// A text without NUL.
-    pub fn text(&mut self, field: &str) -> Result<&'a str, PacketError> {
+    pub(super) fn text(&mut self, field: &str) -> Result<&'a str, PacketError> {
         text(self.bytes(field)?, field)
     }
 
-    pub fn packet_id(&mut self) -> Result<PacketId, PacketError> {
+    pub(super) fn packet_id(&mut self) -> Result<PacketId, PacketError> {
         PacketId::new(self.u16("packet identifier")?)
             .ok_or_else(|| PacketError::protocol("packet identifier cannot be 0"))
     }

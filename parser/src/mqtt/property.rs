@@ -52,14 +52,14 @@ const USER_PROPERTY: u8 = 0x26;
 pub(super) struct Place(u8);
 
 impl Place {
-    pub const CONNECT: Place = Place(1);
-    pub const WILL: Place = Place(1 << 1);
-    pub const PUBLISH: Place = Place(1 << 2);
-    pub const SUBSCRIBE: Place = Place(1 << 3);
-    pub const UNSUBSCRIBE: Place = Place(1 << 4);
-    pub const ACK: Place = Place(1 << 5);
-    pub const DISCONNECT: Place = Place(1 << 6);
-    pub const AUTH: Place = Place(1 << 7);
+    pub(super) const CONNECT: Place = Place(1);
+    pub(super) const WILL: Place = Place(1 << 1);
+    pub(super) const PUBLISH: Place = Place(1 << 2);
+    pub(super) const SUBSCRIBE: Place = Place(1 << 3);
+    pub(super) const UNSUBSCRIBE: Place = Place(1 << 4);
+    pub(super) const ACK: Place = Place(1 << 5);
+    pub(super) const DISCONNECT: Place = Place(1 << 6);
+    pub(super) const AUTH: Place = Place(1 << 7);
 
     const fn or(self, other: Place) -> Place {
         Place(self.0 | other.0)

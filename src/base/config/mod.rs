@@ -15,11 +15,11 @@ pub mod lang;
 mod load;
 pub mod no_effect;
 pub mod options;
-pub mod permissions;
+pub(crate) mod permissions;
 pub mod report;
-pub mod secret;
+pub(crate) mod secret;
 pub mod text;
-pub mod url;
+pub(crate) mod url;
 pub mod validate;
 
 pub use options::Options;

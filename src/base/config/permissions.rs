@@ -7,7 +7,7 @@ use ::sublist::subject::is_valid_subject;
 ///
 /// # Errors
 /// The reason, naming the entry.
-pub fn check<'s>(
+pub(crate) fn check<'s>(
     subjects: impl IntoIterator<Item = &'s String>,
     queues: bool,
 ) -> Result<(), String> {

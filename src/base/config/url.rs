@@ -219,7 +219,7 @@ impl fmt::Debug for Url {
 ///
 /// # Errors
 /// The full text of the error: `address <text>: <reason>`.
-pub fn split_host_port(text: &str) -> Result<(&str, &str), String> {
+pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), String> {
     let fail = |reason: &str| Err(format!("address {text}: {reason}"));
     let Some((host, port)) = text.rsplit_once(':') else {
         return fail("missing port in address");
@@ -254,7 +254,7 @@ pub fn split_host_port(text: &str) -> Result<(&str, &str), String> {
 
 /// `host:port`, with brackets around a host that has colons.
 #[must_use]
-pub fn join_host_port(host: &str, port: &str) -> String {
+pub(crate) fn join_host_port(host: &str, port: &str) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

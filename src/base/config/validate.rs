@@ -6,12 +6,11 @@
 use super::claims::ClaimsDecoder;
 use super::options::Options;
 use super::options::account::{AccountOptions, DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
-use super::options::auth::{Permissions, SubjectPermission, User};
+use super::options::auth::{Permissions, SubjectPermission};
 use super::options::compression::{CompressionMode, CompressionOptions};
 use super::options::leafnode;
 use super::options::operator::AccountResolver;
 use super::permissions;
-use super::secret::Secret;
 use super::text::{SignedDuration, duration, quote, quote_list};
 use super::url::Url;
 use crate::base::info::VERSION;
@@ -707,61 +706,4 @@ fn rtt_thresholds(
             shown()
         )),
     }
-}
-
-/// Checks that the configured system account exists. With operators it is looked up when the
-/// server starts.
-///
-/// # Errors
-/// The text of the failure.
-pub fn check_system_account(options: &Options) -> Result<(), String> {
-    let name = options.system_account.as_str();
-    let known = options.accounts.iter().any(|account| account.name == name);
-    if name.is_empty() || name == GLOBAL_ACCOUNT || known || !options.operators.is_empty() {
-        return Ok(());
-    }
-    fail("error resolving system account: account missing")
-}
-
-/// Whether clients without credentials need a hidden user to land in the global account: there is
-/// a system account and no other, and nothing about users is configured.
-#[must_use]
-pub fn needs_internal_user(options: &Options) -> bool {
-    let system = match options.system_account.as_str() {
-        "" => DEFAULT_SYSTEM_ACCOUNT,
-        name => name,
-    };
-    let configured = |name: &str| options.accounts.iter().any(|account| account.name == name);
-    let only_system = configured(system)
-        && options.accounts.iter().all(|a| a.name == system || a.name == GLOBAL_ACCOUNT);
-    only_system
-        && !options.no_system_account
-        && options.operators.is_empty()
-        && !options.authorization_defined
-        && options.no_auth_user.is_empty()
-}
-
-/// Adds the hidden user. `name` is `nats-` and eight random characters, kept across reloads so
-/// that clients stay connected; the last seven are its password.
-pub fn add_internal_user(options: &mut Options, name: &str) {
-    let password = name.char_indices().rev().nth(6).and_then(|(i, _)| name.get(i..));
-    options.users.push(User {
-        username: name.to_owned(),
-        password: Secret::new(password.unwrap_or(name)),
-        account: Some(GLOBAL_ACCOUNT.to_owned()),
-        ..User::default()
-    });
-    name.clone_into(&mut options.no_auth_user);
-}
-
-/// Leafnode connections need a stable cluster name; a server that has none takes its own.
-/// Returns whether that was done, in which case the name is not shown as a cluster.
-pub fn name_leafnode_cluster(options: &mut Options) -> bool {
-    let cluster = &mut options.cluster;
-    let unnamed = cluster.name.is_empty() && !cluster.port.is_set();
-    if unnamed && !options.leafnode.remotes.is_empty() {
-        cluster.name.clone_from(&options.server_name);
-        return true;
-    }
-    false
 }

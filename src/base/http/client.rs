@@ -24,7 +24,7 @@ const MAX_HEADERS: usize = 256;
 
 /// A request.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
+pub(crate) struct Request<'a> {
     /// `GET` or `POST`.
     pub method: &'a str,
     /// The whole address.
@@ -41,7 +41,7 @@ pub struct Request<'a> {
 
 /// A reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Response {
+pub(crate) struct Response {
     /// The status code.
     pub status: u16,
     /// The words behind it.
@@ -53,7 +53,7 @@ pub struct Response {
 
 /// Why there is no reply.
 #[derive(Debug, thiserror::Error)]
-pub enum HttpError {
+pub(crate) enum HttpError {
     /// The address cannot be parsed or used.
     #[error("{0}")]
     Address(String),
@@ -112,7 +112,10 @@ impl Write for Timed {
 ///
 /// # Errors
 /// When no whole reply comes; a status other than 200 is no error.
-pub fn send(request: &Request<'_>, tls: Option<&Arc<ClientConfig>>) -> Result<Response, HttpError> {
+pub(crate) fn send(
+    request: &Request<'_>,
+    tls: Option<&Arc<ClientConfig>>,
+) -> Result<Response, HttpError> {
     send_only(request, tls, |_| true)
 }
 
@@ -120,7 +123,7 @@ pub fn send(request: &Request<'_>, tls: Option<&Arc<ClientConfig>>) -> Result<Re
 ///
 /// # Errors
 /// When no whole reply comes; a status other than 200 is no error.
-pub fn send_only(
+pub(crate) fn send_only(
     request: &Request<'_>,
     tls: Option<&Arc<ClientConfig>>,
     is_allowed: fn(&str) -> bool,

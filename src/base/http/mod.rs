@@ -2,6 +2,6 @@
 //! blocking client.
 
 pub mod body;
-pub mod client;
-pub mod head;
-pub mod query;
+pub(crate) mod client;
+pub(crate) mod head;
+pub(crate) mod query;

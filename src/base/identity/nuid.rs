@@ -8,7 +8,7 @@
 use super::{BASE62, base62};
 
 /// Characters of an identifier.
-pub const NUID_BYTES: usize = 22;
+pub(crate) const NUID_BYTES: usize = 22;
 
 const PREFIX_BYTES: usize = 12;
 const SEQUENCE_BYTES: usize = NUID_BYTES - PREFIX_BYTES;
@@ -21,7 +21,7 @@ const _: () = assert!(MAX_SEQUENCE == 62u64.pow(SEQUENCE_BYTES as u32));
 const STRIDES: std::ops::Range<u64> = 33..333;
 
 /// Fills a buffer with unpredictable bytes.
-pub type RandomSource = Box<dyn FnMut(&mut [u8]) + Send>;
+pub(crate) type RandomSource = Box<dyn FnMut(&mut [u8]) + Send>;
 
 /// A generator of identifiers. It belongs to one owner; two must not share a seed.
 pub struct Nuid {

@@ -25,7 +25,7 @@ fn type_name(value: &Value) -> String {
 
 impl<'a> Object<'a> {
     /// A value that has to be an object.
-    pub fn of(value: &'a Value, name: &'a str) -> Result<Object<'a>, DecodeError> {
+    pub(super) fn of(value: &'a Value, name: &'a str) -> Result<Object<'a>, DecodeError> {
         match value {
             Value::Null => Ok(Object { map: None, name }),
             Value::Object(map) => Ok(Object { map: Some(map), name }),
@@ -44,24 +44,24 @@ impl<'a> Object<'a> {
     }
 
     /// The members, if it is there.
-    pub fn members(&self) -> Option<&'a Map<String, Value>> {
+    pub(super) fn members(&self) -> Option<&'a Map<String, Value>> {
         self.map
     }
 
     /// A member that is there and not `null`.
-    pub fn value(&self, field: &str) -> Option<&'a Value> {
+    pub(super) fn value(&self, field: &str) -> Option<&'a Value> {
         self.member(field).filter(|value| !value.is_null())
     }
 
     /// A member that is there, whatever it is.
-    pub fn member(&self, field: &str) -> Option<&'a Value> {
+    pub(super) fn member(&self, field: &str) -> Option<&'a Value> {
         let map = self.map?;
         map.get(field).or_else(|| {
             map.iter().find(|(key, _)| key.eq_ignore_ascii_case(field)).map(|(_, value)| value)
         })
     }
 
-    pub fn text(&self, field: &str) -> Result<String, DecodeError> {
+    pub(super) fn text(&self, field: &str) -> Result<String, DecodeError> {
         match self.value(field) {
             None => Ok(String::new()),
             Some(Value::String(text)) => Ok(text.clone()),
@@ -69,18 +69,18 @@ impl<'a> Object<'a> {
         }
     }
 
-    pub fn integer(&self, field: &str) -> Result<i64, DecodeError> {
+    pub(super) fn integer(&self, field: &str) -> Result<i64, DecodeError> {
         self.integer_or(field, 0)
     }
 
-    pub fn integer_or(&self, field: &str, default: i64) -> Result<i64, DecodeError> {
+    pub(super) fn integer_or(&self, field: &str, default: i64) -> Result<i64, DecodeError> {
         match self.value(field) {
             None => Ok(default),
             Some(value) => value.as_i64().ok_or_else(|| self.wrong(field, value, "int64")),
         }
     }
 
-    pub fn boolean(&self, field: &str) -> Result<bool, DecodeError> {
+    pub(super) fn boolean(&self, field: &str) -> Result<bool, DecodeError> {
         match self.value(field) {
             None => Ok(false),
             Some(Value::Bool(on)) => Ok(*on),
@@ -89,7 +89,7 @@ impl<'a> Object<'a> {
     }
 
     /// The member of that name as an object; one without members if it is missing.
-    pub fn object(&self, field: &'a str) -> Result<Object<'a>, DecodeError> {
+    pub(super) fn object(&self, field: &'a str) -> Result<Object<'a>, DecodeError> {
         match self.value(field) {
             None => Ok(Object { map: None, name: field }),
             Some(value) => Object::of(value, field),
@@ -97,7 +97,7 @@ impl<'a> Object<'a> {
     }
 
     /// An array; `None` if it is missing.
-    pub fn array(&self, field: &str) -> Result<Option<&'a [Value]>, DecodeError> {
+    pub(super) fn array(&self, field: &str) -> Result<Option<&'a [Value]>, DecodeError> {
         match self.value(field) {
             None => Ok(None),
             Some(Value::Array(items)) => Ok(Some(items)),
@@ -106,7 +106,7 @@ impl<'a> Object<'a> {
     }
 
     /// An array of strings; `None` if it is missing.
-    pub fn texts(&self, field: &str) -> Result<Option<Vec<String>>, DecodeError> {
+    pub(super) fn texts(&self, field: &str) -> Result<Option<Vec<String>>, DecodeError> {
         let Some(items) = self.array(field)? else { return Ok(None) };
         let mut texts = Vec::with_capacity(items.len());
         for item in items {
@@ -120,7 +120,7 @@ impl<'a> Object<'a> {
     }
 
     /// The members of a member, whose values are whole numbers.
-    pub fn numbers(
+    pub(super) fn numbers(
         &self,
         field: &'a str,
     ) -> Result<std::collections::BTreeMap<String, i64>, DecodeError> {

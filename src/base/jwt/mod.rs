@@ -9,13 +9,13 @@
 //! time it is, is an argument.
 
 pub mod account;
-pub mod authorization;
+pub(crate) mod authorization;
 mod check;
 pub mod import_export;
 mod json;
 mod overlaps;
-pub mod template;
-pub mod times;
+pub(crate) mod template;
+pub(crate) mod times;
 mod token;
 pub mod user;
 mod verified;
@@ -247,15 +247,6 @@ impl OperatorClaims {
             strict_signing_key_usage: self.strict_signing_key_usage,
             generic,
         }
-    }
-
-    /// Whether it, or a key of its, issued something.
-    #[must_use]
-    pub fn did_sign(&self, issued: &Base) -> bool {
-        if issued.issuer == self.base.subject {
-            return !self.strict_signing_key_usage || issued.subject == self.base.subject;
-        }
-        self.signing_keys.contains(&issued.issuer)
     }
 }
 

@@ -9,7 +9,7 @@ const MAX_SUBJECTS: usize = 4096;
 
 /// What the places of a template are filled with, besides the user's own claims.
 #[derive(Clone, Copy, Debug)]
-pub struct AccountSpec<'a> {
+pub(crate) struct AccountSpec<'a> {
     /// The account's name for people.
     pub name: &'a str,
     /// Its tags.
@@ -21,7 +21,7 @@ pub struct AccountSpec<'a> {
 /// # Errors
 /// The text for the log: an operation is unknown, a denial would deny nothing, or there would be
 /// too many subjects.
-pub fn expand(
+pub(crate) fn expand(
     template: &UserPermissions,
     user: &UserClaims,
     account: AccountSpec<'_>,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// A network in CIDR notation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network {
+pub(crate) struct Network {
     address: IpAddr,
     bits: u32,
 }
@@ -17,7 +17,7 @@ pub struct Network {
 impl Network {
     /// Reads `address/bits`.
     #[must_use]
-    pub fn parse(text: &str) -> Option<Network> {
+    pub(crate) fn parse(text: &str) -> Option<Network> {
         let (address, bits) = text.split_once('/')?;
         let address: IpAddr = address.parse().ok()?;
         let all = if address.is_ipv4() { 32 } else { 128 };
@@ -28,7 +28,7 @@ impl Network {
 
     /// Whether that address is in it.
     #[must_use]
-    pub fn contains(&self, address: IpAddr) -> bool {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
             (IpAddr::V4(own), IpAddr::V4(other)) => {
                 let differ = u32::from(own) ^ u32::from(other);
@@ -45,7 +45,7 @@ impl Network {
 
 /// Whether a user may connect from there.
 #[must_use]
-pub fn allows_source(user: &UserPermissions, address: IpAddr) -> bool {
+pub(crate) fn allows_source(user: &UserPermissions, address: IpAddr) -> bool {
     let Some(sources) = user.sources.as_ref().filter(|s| !s.is_empty()) else { return true };
     for text in sources {
         // One that makes no sense ends the search, and nobody is let in.
@@ -84,13 +84,13 @@ pub(super) fn zone(name: &str) -> Result<TimeZone, String> {
 
 /// It is not the time for a user to be connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OutsideTimes;
+pub(crate) struct OutsideTimes;
 
 /// For how long from `now` on a user may be connected; `None` is for ever.
 ///
 /// # Errors
 /// Not now.
-pub fn allows_time(
+pub(crate) fn allows_time(
     user: &UserPermissions,
     now: Timestamp,
 ) -> Result<Option<Duration>, OutsideTimes> {

@@ -94,7 +94,7 @@ fn check_header(json: &[u8]) -> Result<i64, DecodeError> {
 
 impl Parts<'_> {
     /// Checks the signature; the first version of the format signs the claims alone.
-    pub fn verify(&self, issuer: &str, version: i64) -> Result<(), DecodeError> {
+    pub(super) fn verify(&self, issuer: &str, version: i64) -> Result<(), DecodeError> {
         let (signed, name) = if version <= 1 { (self.claims, 1) } else { (self.signed, 2) };
         let key = nkey::verifier(issuer);
         if key.is_some_and(|key| key.verify(signed.as_bytes(), &self.signature).is_ok()) {

@@ -21,7 +21,7 @@ use parser::compat::quote::quoted;
 const LOG_FILE_MODE: u32 = 0o640;
 
 /// An open log file.
-pub trait LogFile: Send {
+pub(crate) trait LogFile: Send {
     /// Writes one line with one system call, where the kernel takes it whole.
     fn write_line(&mut self, line: &[u8]) -> io::Result<()>;
     /// Closes the file and reports what the kernel says about it.
@@ -39,17 +39,17 @@ impl LogFile for File {
 }
 
 /// Opens a log file for appending and tells its present size.
-pub type Opener = fn(&Path) -> io::Result<(Box<dyn LogFile>, u64)>;
+pub(crate) type Opener = fn(&Path) -> io::Result<(Box<dyn LogFile>, u64)>;
 
 /// Opens or creates the file on disk.
-pub fn open_on_disk(path: &Path) -> io::Result<(Box<dyn LogFile>, u64)> {
+pub(crate) fn open_on_disk(path: &Path) -> io::Result<(Box<dyn LogFile>, u64)> {
     let file = OpenOptions::new().append(true).create(true).mode(LOG_FILE_MODE).open(path)?;
     let size = file.metadata()?.len();
     Ok((Box::new(file), size))
 }
 
 /// A log file with its size limit and its backups.
-pub struct RotatingFile {
+pub(crate) struct RotatingFile {
     path: PathBuf,
     opener: Opener,
     /// None after a failed rotation, until the path can be opened again.
@@ -68,7 +68,7 @@ impl RotatingFile {
     ///
     /// # Errors
     /// When the file can be neither opened nor created.
-    pub fn open(
+    pub(crate) fn open(
         path: &Path,
         size_limit: u64,
         max_files: u64,
@@ -91,12 +91,12 @@ impl RotatingFile {
     }
 
     /// Whether the file found on opening is already larger than the limit.
-    pub fn is_over_limit(&self) -> bool {
+    pub(crate) fn is_over_limit(&self) -> bool {
         self.limit > 0 && self.size > self.limit
     }
 
     /// Writes a line that is already complete, then rotates if it went over the limit.
-    pub fn write(&mut self, line: &[u8], format: &mut LineFormat, now: SystemTime) {
+    pub(crate) fn write(&mut self, line: &[u8], format: &mut LineFormat, now: SystemTime) {
         self.append(line);
         if self.is_over_limit() {
             self.rotate(format, now);

@@ -191,14 +191,9 @@ impl Display for LimitedLine<'_> {
     }
 }
 
-/// How an account is shown: its name, with the name tag behind a slash when it has one.
-pub fn account_label(name: &str, name_tag: &str) -> String {
-    if name_tag.is_empty() { name.to_owned() } else { format!("{name}/{name_tag}") }
-}
-
 /// How an authenticated user is shown; the first credential that is not empty decides. `jwt` is
 /// the public key of the user whose JWT was presented.
-pub fn user_label(nkey: &str, user: &str, jwt: &str, has_token: bool) -> Option<String> {
+pub(crate) fn user_label(nkey: &str, user: &str, jwt: &str, has_token: bool) -> Option<String> {
     if !nkey.is_empty() {
         Some(format!("nkey:{nkey}"))
     } else if !user.is_empty() {
@@ -281,7 +276,7 @@ mod tests {
     fn limited_statements_end_with_account_and_user() {
         let mut label = client();
         assert_eq!(label.limited_key("maximum subscriptions"), "maximum subscriptions");
-        label.set_account_and_user(Some(&account_label("A", "")), Some("user:joe"));
+        label.set_account_and_user(Some("A"), Some("user:joe"));
         let key = label.limited_key("maximum subscriptions");
         assert_eq!(key, "maximum subscriptions - Account:A");
         assert_eq!(
@@ -302,6 +297,5 @@ mod tests {
         for ((nkey, user, jwt, token), expected) in table {
             assert_eq!(user_label(nkey, user, jwt, token).as_deref(), expected);
         }
-        assert_eq!(account_label("ACME", "prod"), "ACME/prod");
     }
 }

@@ -110,7 +110,7 @@ enum Zone {
 }
 
 /// Renders lines for the stderr and file destinations.
-pub struct LineFormat {
+pub(crate) struct LineFormat {
     pid: Option<u32>,
     pid_prefix: String,
     time: Option<Zone>,
@@ -121,7 +121,7 @@ pub struct LineFormat {
 
 impl LineFormat {
     /// A format with the given prefix parts; `utc` matters only with `time`.
-    pub fn new(pid: Option<u32>, time: bool, utc: bool, colors: bool) -> Self {
+    pub(crate) fn new(pid: Option<u32>, time: bool, utc: bool, colors: bool) -> Self {
         let zone = if utc { Zone::Utc } else { Zone::Local };
         LineFormat {
             pid,
@@ -135,7 +135,7 @@ impl LineFormat {
 
     /// The same with lines that are JSON objects, if `json` is set.
     #[must_use]
-    pub fn as_json(self, json: bool) -> Self {
+    pub(crate) fn with_json(self, json: bool) -> Self {
         LineFormat { json, ..self }
     }
 
@@ -163,7 +163,7 @@ impl LineFormat {
     }
 
     /// Appends a whole line, newline included.
-    pub fn line(
+    pub(crate) fn line(
         &mut self,
         out: &mut Vec<u8>,
         level: Level,
@@ -345,14 +345,14 @@ mod tests {
 
     #[test]
     fn json_lines_are_objects_with_the_same_parts() {
-        let mut format = LineFormat::new(Some(42), true, true, true).as_json(true);
+        let mut format = LineFormat::new(Some(42), true, true, true).with_json(true);
         let line = render(&mut format, Level::Error, leap_day(), "a \"b\"\\\u{1b}\n");
         assert_eq!(
             line,
             "{\"time\":\"2024-02-29T23:59:58.000123Z\",\"level\":\"error\",\"pid\":42,\
              \"msg\":\"a \\\"b\\\"\\\\\\u001b\"}\n"
         );
-        let mut bare = LineFormat::new(None, false, false, false).as_json(true);
+        let mut bare = LineFormat::new(None, false, false, false).with_json(true);
         assert_eq!(
             render(&mut bare, Level::Notice, leap_day(), "x"),
             "{\"level\":\"info\",\"msg\":\"x\"}\n"

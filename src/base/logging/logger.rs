@@ -431,7 +431,7 @@ fn open_sink(options: &LogOptions) -> Result<Option<Sink>, LogError> {
     let pid = Some(std::process::id());
     let format = |colors| {
         let format = LineFormat::new(pid, options.logtime, options.logtime_utc, colors);
-        format.as_json(options.json)
+        format.with_json(options.json)
     };
     if let Some(path) = &options.log_file {
         let limit = u64::try_from(options.log_size_limit).unwrap_or(0);

@@ -13,13 +13,13 @@
 //! * [`trace`]: protocol and payload trace texts;
 //! * [`rate_limit`]: suppression of repeated statements.
 
-pub mod file;
-pub mod label;
-pub mod line;
-pub mod logger;
+pub(crate) mod file;
+pub(crate) mod label;
+pub(crate) mod line;
+pub(crate) mod logger;
 pub mod rate_limit;
-pub mod syslog;
-pub mod trace;
+pub(crate) mod syslog;
+pub(crate) mod trace;
 
 pub use label::{ConnectIdentity, ConnectionKind, ConnectionLabel};
 pub use line::{About, Level};

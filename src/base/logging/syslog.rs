@@ -60,7 +60,7 @@ impl Level {
 
 /// Where a remote syslog listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RemoteAddress {
+pub(crate) enum RemoteAddress {
     /// `udp://host:port`
     Udp(String),
     /// `tcp://host:port`
@@ -74,7 +74,7 @@ impl RemoteAddress {
     ///
     /// # Errors
     /// The text the reference prints for an unusable value.
-    pub fn parse(url: &str) -> Result<Self, String> {
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let (scheme, rest) = split_scheme(url)?;
         let after_authority = rest.strip_prefix("//");
         let (authority, path) = match after_authority {
@@ -118,7 +118,7 @@ fn split_scheme(url: &str) -> Result<(String, &str), String> {
 }
 
 /// The name a process goes by in syslog: the last part of its own path.
-pub fn tag_of(argv0: &str) -> &str {
+pub(crate) fn tag_of(argv0: &str) -> &str {
     argv0.rsplit('/').find(|part| !part.is_empty()).unwrap_or(argv0)
 }
 
@@ -148,7 +148,7 @@ enum Peer {
 }
 
 /// A connection to a syslog daemon.
-pub struct Syslog {
+pub(crate) struct Syslog {
     peer: Peer,
     socket: Option<Socket>,
     /// Nothing is sent before this, after the peer stalled.
@@ -166,7 +166,7 @@ impl Syslog {
     ///
     /// # Errors
     /// The reference's text, when no daemon listens.
-    pub fn local(tag: &str) -> Result<Self, String> {
+    pub(crate) fn local(tag: &str) -> Result<Self, String> {
         let socket = connect_local(&LOCAL_SOCKETS).ok_or_else(|| {
             format!("error connecting to syslog: {}", quoted("Unix syslog delivery error"))
         })?;
@@ -177,7 +177,7 @@ impl Syslog {
     ///
     /// # Errors
     /// The reference's text: a bad URL, a name that does not resolve, or no connection.
-    pub fn remote(url: &str, tag: &str) -> Result<Self, String> {
+    pub(crate) fn remote(url: &str, tag: &str) -> Result<Self, String> {
         let address = RemoteAddress::parse(url)?;
         let failed = |reason: String| format!("error connecting to syslog: {}", quoted(&reason));
         let peer = match address {
@@ -204,7 +204,7 @@ impl Syslog {
     }
 
     /// Sends one message; a line that cannot be delivered is lost.
-    pub fn send(&mut self, level: Level, now: SystemTime, message: &[u8]) {
+    pub(crate) fn send(&mut self, level: Level, now: SystemTime, message: &[u8]) {
         let started = Instant::now();
         if self.paused_until.is_some_and(|until| started < until) {
             return;

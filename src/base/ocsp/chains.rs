@@ -13,7 +13,7 @@ const MAX_LENGTH: usize = 10;
 /// The chains from the first of the presented certificates to one of the trusted, each with the
 /// former at its beginning. `now` is in seconds since the epoch.
 #[must_use]
-pub fn chains<'a>(
+pub(crate) fn chains<'a>(
     presented: &'a [Certificate],
     trusted: &'a [Certificate],
     now: i64,

@@ -149,7 +149,7 @@ impl Fetcher {
 
 /// The addresses of a certificate's responders that can be asked over the web.
 #[must_use]
-pub fn web_endpoints(responders: &[String]) -> Vec<String> {
+pub(crate) fn web_endpoints(responders: &[String]) -> Vec<String> {
     let web = |address: &&String| {
         let url = Url::parse_request(address);
         url.is_ok_and(|url| matches!(url.scheme.as_str(), "http" | "https"))

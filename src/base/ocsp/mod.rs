@@ -10,16 +10,16 @@
 //! A reactor never waits: a handshake that may have to ask a responder is carried out by a thread pool
 //! ([`eventloop::Handshake`]), one step after the other.
 
-pub mod cache;
+pub(crate) mod cache;
 pub mod certificate;
-pub mod chains;
-pub mod fetch;
-pub mod peer;
+pub(crate) mod chains;
+pub(crate) mod fetch;
+pub(crate) mod peer;
 pub mod request;
-pub mod responder_limiter;
+pub(crate) mod responder_limiter;
 pub mod response;
-pub mod signature;
-pub mod staple;
+pub(crate) mod signature;
+pub(crate) mod staple;
 
 use crate::base::config::options::Options;
 use crate::base::config::options::tls::OcspPeerOptions;

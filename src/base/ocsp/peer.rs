@@ -16,15 +16,15 @@ use parser::compat::duration::GoDuration;
 use std::time::Duration;
 
 /// Why a client was refused, as it hears and as the log tells.
-pub const REJECTED: &str = "client not OCSP valid";
+pub(crate) const REJECTED: &str = "client not OCSP valid";
 
 /// Asks responders: their addresses, and the request.
-pub type QueryResponders<'a> = dyn Fn(&[String], &[u8]) -> Result<Vec<u8>, String> + 'a;
+pub(crate) type QueryResponders<'a> = dyn Fn(&[String], &[u8]) -> Result<Vec<u8>, String> + 'a;
 /// Hears of a link that is not good: the client's certificate, the link's, and the reason.
-pub type OnRejected<'a> = dyn Fn(&Certificate, &Certificate, &str) + 'a;
+pub(crate) type OnRejected<'a> = dyn Fn(&Certificate, &Certificate, &str) + 'a;
 
 /// What it takes to judge a client.
-pub struct PeerVerifier<'a> {
+pub(crate) struct PeerVerifier<'a> {
     /// The rules.
     pub options: &'a OcspPeerOptions,
     /// What is known already.
@@ -42,7 +42,7 @@ pub struct PeerVerifier<'a> {
 impl PeerVerifier<'_> {
     /// Whether a client with these chains is let in.
     #[must_use]
-    pub fn admits(&self, chains: &[Vec<&Certificate>]) -> bool {
+    pub(crate) fn admits(&self, chains: &[Vec<&Certificate>]) -> bool {
         let log = self.log;
         let count = chains.len();
         log.debugf(format_args!(

@@ -38,7 +38,7 @@ struct Known {
 
 /// The responders that are being asked, or have been silent.
 #[derive(Debug, Default)]
-pub struct ResponderLimiter {
+pub(crate) struct ResponderLimiter {
     responders: Mutex<BTreeMap<String, Known>>,
     place_is_free: Condvar,
 }
@@ -49,7 +49,7 @@ impl ResponderLimiter {
     ///
     /// # Errors
     /// There is no reply, or the responder is not asked.
-    pub fn ask<T>(
+    pub(crate) fn ask<T>(
         &self,
         address: &str,
         timeout: Duration,

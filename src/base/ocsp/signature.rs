@@ -24,7 +24,7 @@ enum KeyKind {
 
 /// The algorithm that a signature was made with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SignatureKind {
+pub(crate) enum SignatureKind {
     /// RSA with PKCS #1 padding, over a hash of that many bits.
     Rsa(u16),
     /// RSA with PSS padding.
@@ -63,7 +63,7 @@ impl PublicKey {
 impl SignatureKind {
     /// The algorithm as certificates and responses name it.
     #[must_use]
-    pub fn of(algorithm: &AlgorithmIdentifier<'_>) -> SignatureKind {
+    pub(crate) fn of(algorithm: &AlgorithmIdentifier<'_>) -> SignatureKind {
         let hash = |oid: &str| match oid {
             "2.16.840.1.101.3.4.2.1" => 256,
             "2.16.840.1.101.3.4.2.2" => 384,
@@ -94,7 +94,7 @@ impl SignatureKind {
 /// # Errors
 /// In the reference's words: the algorithm is none that counts, or does not go with the key, or the
 /// signature is another one.
-pub fn check(
+pub(crate) fn check(
     kind: SignatureKind,
     key: &PublicKey,
     message: &[u8],

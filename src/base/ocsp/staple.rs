@@ -43,7 +43,7 @@ const TEMPORARY: &str = "tmp-cert-status";
 
 /// How a certificate is stapled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
+pub(crate) enum Policy {
     /// Not at all.
     None,
     /// Not at all, although the certificate asks for it.
@@ -57,7 +57,7 @@ pub enum Policy {
 impl Policy {
     /// What the options say of a certificate.
     #[must_use]
-    pub fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
+    pub(crate) fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
         match (options.map(|o| o.mode), must_staple) {
             (Some(OcspMode::Always), _) | (Some(OcspMode::Must), true) => Policy::StapleOrStop,
             (Some(OcspMode::Never), true) => Policy::Refused,

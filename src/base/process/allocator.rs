@@ -62,14 +62,14 @@ mod imp {
     use tikv_jemalloc_ctl::{background_thread, epoch, stats};
     pub use tikv_jemallocator::Jemalloc as Allocator;
 
-    pub fn restart_threads() {
+    pub(super) fn restart_threads() {
         // Without its threads, the allocator gives memory back from those that call it.
         if background_thread::read().unwrap_or(false) && background_thread::write(false).is_ok() {
             let _ = background_thread::write(true);
         }
     }
 
-    pub fn read() -> Option<Heap> {
+    pub(super) fn read() -> Option<Heap> {
         // The figures are those of the last time that somebody did this.
         epoch::advance().ok()?;
         let wide = |bytes: usize| u64::try_from(bytes).unwrap_or(u64::MAX);

@@ -22,13 +22,13 @@ pub struct PathError {
 }
 
 /// The text of an I/O error in the reference's words.
-pub fn error_text(error: &io::Error) -> String {
+pub(crate) fn error_text(error: &io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), errno_text)
 }
 
 /// A call on a connection that failed, in the reference's words: `<call> tcp <local>-><peer>: ` and
 /// what the call came to.
-pub fn connection_error(
+pub(crate) fn connection_error(
     call: &str,
     local: io::Result<SocketAddr>,
     peer: SocketAddr,
@@ -41,7 +41,7 @@ pub fn connection_error(
 }
 
 /// The text of an error number in the reference's words.
-pub fn errno_text(number: i32) -> String {
+pub(crate) fn errno_text(number: i32) -> String {
     let known = KNOWN.iter().find(|(errno, _)| *errno == number);
     known.map_or_else(|| format!("errno {number}"), |(_, text)| (*text).to_owned())
 }

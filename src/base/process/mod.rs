@@ -14,15 +14,15 @@
 
 pub mod allocator;
 pub mod banner;
-pub mod errno;
+pub(crate) mod errno;
 pub mod host;
 pub mod limits;
-pub mod notify;
-pub mod panic;
-pub mod pid_file;
-pub mod ports_file;
-pub mod scheduling;
+pub(crate) mod notify;
+pub(crate) mod panic;
+pub(crate) mod pid_file;
+pub(crate) mod ports_file;
+pub(crate) mod scheduling;
 pub mod signal_command;
-pub mod signals;
-pub mod usage;
-pub mod version;
+pub(crate) mod signals;
+pub(crate) mod usage;
+pub(crate) mod version;

@@ -14,7 +14,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Installs the process-wide panic hook: it reports to standard error and to `log`, then exits with
 /// status 2. Stores are not closed, since their state in memory may be wrong; they recover as after a kill.
-pub fn exit_on_panic(log: Arc<Logger>) {
+pub(crate) fn exit_on_panic(log: Arc<Logger>) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);

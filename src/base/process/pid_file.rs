@@ -18,7 +18,7 @@ const PID_FILE_MODE: u32 = 0o600;
 /// # Errors
 /// When the file cannot be opened or written; at start the server then logs the fatal line
 /// `Could not write pidfile: <error>`.
-pub fn write(path: &Path, pid: u32) -> Result<(), PathError> {
+pub(crate) fn write(path: &Path, pid: u32) -> Result<(), PathError> {
     let failed = |operation| move |error| PathError { operation, path: path.into(), error };
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(PID_FILE_MODE);

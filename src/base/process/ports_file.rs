@@ -13,7 +13,7 @@ use crate::base::advertise::join_host_port;
 
 /// URLs by service; services that are not configured are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Ports {
+pub(crate) struct Ports {
     /// Client connections: `nats` or `tls`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nats: Vec<String>,
@@ -32,7 +32,7 @@ pub struct Ports {
 }
 
 /// The URLs of a listener: one, or one per interface address when it listens on all of them.
-pub fn urls(scheme: &str, listener: SocketAddr, interfaces: &[IpAddr]) -> Vec<String> {
+pub(crate) fn urls(scheme: &str, listener: SocketAddr, interfaces: &[IpAddr]) -> Vec<String> {
     let own = [listener.ip()];
     let addresses = if listener.ip().is_unspecified() { interfaces } else { &own };
     let url = |ip: &IpAddr| {
@@ -43,7 +43,7 @@ pub fn urls(scheme: &str, listener: SocketAddr, interfaces: &[IpAddr]) -> Vec<St
 }
 
 /// The file's path: named after the command, so that several servers can share a directory.
-pub fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
+pub(crate) fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
     let name = Path::new(argv0).file_name().map_or("nats-server".into(), |n| n.to_string_lossy());
     directory.join(format!("{name}_{pid}.ports"))
 }
@@ -52,7 +52,7 @@ pub fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
 ///
 /// # Errors
 /// When it cannot be written; logged as `Error writing ports file (<path>): <error>`.
-pub fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
+pub(crate) fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
     let failed = |operation| move |error| PathError { operation, path: path.into(), error };
     let json = json_write::to_vec(ports).map_err(|error| failed("write")(error.into()))?;
     fs::write(path, json).map_err(failed("open"))
@@ -62,7 +62,7 @@ pub fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
 ///
 /// # Errors
 /// When it cannot be removed; logged as `Error cleaning up ports file <path>: <error>`.
-pub fn remove(path: &Path) -> Result<(), PathError> {
+pub(crate) fn remove(path: &Path) -> Result<(), PathError> {
     fs::remove_file(path).map_err(|error| PathError {
         operation: "remove",
         path: path.into(),

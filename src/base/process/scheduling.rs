@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Runs `work` on this thread, and lets other threads interrupt it sooner. Threads that it starts inherit that. The work
 /// begins some 0.1 ms later, or 1 ms when all processors are busy.
-pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
+pub(crate) fn in_background<T>(work: impl FnOnce() -> T) -> T {
     /// Any slice above the default of a few milliseconds would do.
     const LONG_SLICE_NANOS: u64 = 20_000_000;
     const DEFAULT_SLICE: u64 = 0;
@@ -51,7 +51,7 @@ mod imp {
 
     /// Keeps the thread's policy and niceness. Returns whether the kernel has taken the request; a refusal costs only
     /// latency.
-    pub fn set_slice(nanos: u64) -> bool {
+    pub(super) fn set_slice(nanos: u64) -> bool {
         // Kernels that ignore the request report no slice.
         let has_slice = |found: &libc::sched_attr| {
             found.sched_policy == libc::SCHED_OTHER as u32 && found.sched_runtime > 0

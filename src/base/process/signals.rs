@@ -13,7 +13,7 @@ use signal_hook::iterator::{Handle, Signals};
 
 /// A signal the server obeys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServerSignal {
+pub(crate) enum ServerSignal {
     /// SIGINT: shut down, also while in lame duck mode.
     Interrupt,
     /// SIGTERM: shut down, unless in lame duck mode.
@@ -28,7 +28,7 @@ pub enum ServerSignal {
 
 impl ServerSignal {
     /// The name in the line `Trapped "<name>" signal`.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             ServerSignal::Interrupt => "interrupt",
             ServerSignal::Terminate => "terminated",
@@ -51,7 +51,7 @@ impl ServerSignal {
 }
 
 /// The thread that waits for signals; it ends when this is dropped.
-pub struct SignalThread {
+pub(crate) struct SignalThread {
     handle: Handle,
     thread: Option<JoinHandle<()>>,
 }
@@ -62,7 +62,9 @@ impl SignalThread {
     ///
     /// # Errors
     /// When the handlers cannot be installed or the thread cannot be started.
-    pub fn spawn(mut on_signal: impl FnMut(ServerSignal) + Send + 'static) -> io::Result<Self> {
+    pub(crate) fn spawn(
+        mut on_signal: impl FnMut(ServerSignal) + Send + 'static,
+    ) -> io::Result<Self> {
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2])?;
         let handle = signals.handle();
         let thread = thread::Builder::new().name("signals".into()).spawn(move || {

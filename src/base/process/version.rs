@@ -2,7 +2,7 @@
 
 /// Whether `version`, a strict semantic version, is at least the given one. A pre-release counts
 /// as its release; what cannot be parsed is never at least anything.
-pub fn version_at_least(version: &str, major: u64, minor: u64, patch: u64) -> bool {
+pub(crate) fn version_at_least(version: &str, major: u64, minor: u64, patch: u64) -> bool {
     components(version).is_some_and(|components| components >= (major, minor, patch))
 }
 

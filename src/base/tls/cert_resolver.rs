@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 /// Certificates in the order of the configuration, of which the first may be stapled.
 #[derive(Debug)]
-pub struct Certificates {
+pub(crate) struct Certificates {
     all: Vec<Arc<CertifiedKey>>,
     staple: Option<Arc<Staple>>,
 }
@@ -17,18 +17,18 @@ pub struct Certificates {
 impl Certificates {
     /// The certificates of a listener; with none, every handshake fails.
     #[must_use]
-    pub fn new(certificates: Vec<Arc<CertifiedKey>>) -> Certificates {
+    pub(crate) fn new(certificates: Vec<Arc<CertifiedKey>>) -> Certificates {
         Certificates { all: certificates, staple: None }
     }
 
     /// The first one comes with a status, or not at all.
-    pub fn set_staple(&mut self, staple: Option<Arc<Staple>>) {
+    pub(crate) fn set_staple(&mut self, staple: Option<Arc<Staple>>) {
         self.staple = staple;
     }
 
     /// The first one.
     #[must_use]
-    pub fn first(&self) -> Option<&Arc<CertifiedKey>> {
+    pub(crate) fn first(&self) -> Option<&Arc<CertifiedKey>> {
         self.all.first()
     }
 }

@@ -13,7 +13,7 @@ use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 
 /// The certificates of a PEM file, in order; blocks of other types are skipped.
-pub fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
+pub(crate) fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
     // A block that is not well formed counts as text between blocks.
     CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect()
 }
@@ -22,7 +22,7 @@ pub fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
 ///
 /// # Errors
 /// The text of the reference.
-pub fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, String> {
+pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, String> {
     let chain = chain(chain_pem);
     let Some(leaf) = chain.first() else {
         return Err("tls: failed to find any PEM data in certificate input".to_owned());
@@ -59,7 +59,7 @@ const MIN_RSA_BITS: usize = 2048;
 /// Says so if a certificate's key is an RSA key that is too short: nothing is signed with such a key,
 /// and no signature of one counts.
 #[must_use]
-pub fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String> {
+pub(crate) fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String> {
     let Ok(PublicKey::RSA(key)) = certificate.public_key().parsed() else { return None };
     let start = key.modulus.iter().position(|byte| *byte != 0)?;
     let modulus = key.modulus.get(start..)?;
@@ -73,7 +73,7 @@ pub fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String> {
 ///
 /// # Errors
 /// When there is none: `failed to parse root ca certificate`.
-pub fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
+pub(crate) fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     let (added, _ignored) = roots.add_parsable_certificates(chain(pem));
     if added == 0 {
@@ -86,7 +86,7 @@ pub fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
 ///
 /// # Errors
 /// When none can be found: with them a certificate could never be verified.
-pub fn system_authorities() -> Result<RootCertStore, String> {
+pub(crate) fn system_authorities() -> Result<RootCertStore, String> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     let (added, _ignored) = roots.add_parsable_certificates(found.certs);
@@ -98,7 +98,7 @@ pub fn system_authorities() -> Result<RootCertStore, String> {
 
 /// The certificates that are trusted: those of a CA file, or else the system's.
 #[must_use]
-pub fn trusted(ca: Option<&[u8]>) -> Vec<Certificate> {
+pub(crate) fn trusted(ca: Option<&[u8]>) -> Vec<Certificate> {
     let found = match ca {
         Some(pem) => chain(pem),
         None => rustls_native_certs::load_native_certs().certs,

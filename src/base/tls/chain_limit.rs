@@ -28,7 +28,7 @@ fn names(der: &CertificateDer<'_>) -> Option<Names> {
 
 /// Whether finding the chain of a client's certificate among the others that it sent is too much work.
 #[must_use]
-pub fn is_tangled(own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
+pub(crate) fn is_tangled(own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
     if others.len() <= FEW {
         return false;
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// Certificates cannot be used.
-pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String> {
+pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider.clone());
     let builder = builder.with_safe_default_protocol_versions().map_err(|e| e.to_string())?;
@@ -48,7 +48,7 @@ pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String>
 ///
 /// # Errors
 /// The address is none.
-pub fn session(
+pub(crate) fn session(
     config: &Arc<ClientConfig>,
     verifier: Option<&ServerVerifier>,
     address: &str,

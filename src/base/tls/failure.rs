@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 
 /// A handshake that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub(crate) struct Failure {
     /// What follows `TLS handshake error: `.
     pub text: String,
     /// The peer did not speak TLS at all, or said nothing: probes do that, and it is no error.
@@ -26,25 +26,25 @@ impl Failure {
 
     /// The peer closed the connection.
     #[must_use]
-    pub fn end() -> Failure {
+    pub(crate) fn end() -> Failure {
         Failure::error("EOF")
     }
 
     /// The time for the handshake has passed.
     #[must_use]
-    pub fn timeout() -> Failure {
+    pub(crate) fn timeout() -> Failure {
         Failure { text: "i/o timeout".to_owned(), probe: true }
     }
 
     /// The peer's certificate is none of the pinned ones.
     #[must_use]
-    pub fn not_pinned() -> Failure {
+    pub(crate) fn not_pinned() -> Failure {
         Failure::error("certificate not pinned")
     }
 
     /// Reading or writing, as `call` says, failed on the connection between `local` and `peer`.
     #[must_use]
-    pub fn socket(
+    pub(crate) fn socket(
         call: &str,
         local: io::Result<SocketAddr>,
         peer: SocketAddr,
@@ -57,7 +57,7 @@ impl Failure {
     /// The session failed; `greeted` if the peer's hello had been understood. Must be called on the
     /// thread of the handshake, before another one goes on there.
     #[must_use]
-    pub fn session(error: &Error, greeted: bool) -> Failure {
+    pub(crate) fn session(error: &Error, greeted: bool) -> Failure {
         let refusal = verifier::take_refusal();
         if let Some(text) = refusal.instead {
             return Failure::error(text);

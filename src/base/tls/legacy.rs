@@ -17,14 +17,14 @@ use x509_parser::x509::X509Version;
 
 /// Checks certificates of these kinds.
 #[derive(Debug)]
-pub struct LegacyVerifier {
+pub(crate) struct LegacyVerifier {
     trusted: Vec<Certificate>,
 }
 
 impl LegacyVerifier {
     /// With the certificates that are trusted.
     #[must_use]
-    pub fn new(mut trusted: Vec<Certificate>) -> LegacyVerifier {
+    pub(crate) fn new(mut trusted: Vec<Certificate>) -> LegacyVerifier {
         // Whether a name is among those that an authority may sign for is not looked at here.
         trusted.retain(|certificate| {
             let parsed = X509Certificate::from_der(&certificate.der);
@@ -35,7 +35,7 @@ impl LegacyVerifier {
 
     /// The trusted certificate that is called like the issuer of this one.
     #[must_use]
-    pub fn issuer_of(&self, der: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn issuer_of(&self, der: &[u8]) -> Option<&[u8]> {
         let certificate = Certificate::parse(der)?;
         let issuer = self.trusted.iter().find(|other| other.subject == certificate.issuer);
         issuer.map(|issuer| issuer.der.as_slice())
@@ -43,7 +43,7 @@ impl LegacyVerifier {
 
     /// Whether it is such a certificate, and a good one. `now` is in seconds since the epoch.
     #[must_use]
-    pub fn is_good(&self, der: &[u8], now: i64) -> bool {
+    pub(crate) fn is_good(&self, der: &[u8], now: i64) -> bool {
         let Ok((_, parsed)) = X509Certificate::from_der(der) else { return false };
         let Some(certificate) = Certificate::parse(der) else { return false };
         let for_clients = match parsed.extended_key_usage() {
@@ -71,7 +71,12 @@ fn is_first_version(certificate: &X509Certificate<'_>) -> bool {
 /// Whether the peer has signed with the key of its certificate, if that is of version 1: the library
 /// does not take the key out of those.
 #[must_use]
-pub fn has_signed(der: &[u8], scheme: SignatureScheme, message: &[u8], signature: &[u8]) -> bool {
+pub(crate) fn has_signed(
+    der: &[u8],
+    scheme: SignatureScheme,
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
     let kind = match scheme {
         SignatureScheme::RSA_PKCS1_SHA256 => SignatureKind::Rsa(256),
         SignatureScheme::RSA_PKCS1_SHA384 => SignatureKind::Rsa(384),
@@ -109,7 +114,7 @@ pub(super) mod tests {
 
     /// A certificate of version 1 for the key of `subject`, signed by `issuer`: everything of another
     /// one but what came with later versions.
-    pub fn first_version(subject: &[u8], issuer: &impl SigningKey) -> Vec<u8> {
+    pub(crate) fn first_version(subject: &[u8], issuer: &impl SigningKey) -> Vec<u8> {
         const ECDSA_WITH_SHA256: [u8; 12] = [0x30, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
         let (_, parsed) = X509Certificate::from_der(subject).unwrap();
         let time = |text: &[u8]| der(0x17, &[text]);

@@ -19,23 +19,23 @@
 //! The records themselves are the event loop's work. Nothing here opens a file or a socket, apart
 //! from the system's authorities, which are read where no `ca_file` is configured.
 
-pub mod cert_resolver;
-pub mod certificates;
-pub mod chain_limit;
-pub mod client;
+pub(crate) mod cert_resolver;
+pub(crate) mod certificates;
+pub(crate) mod chain_limit;
+pub(crate) mod client;
 pub mod dn;
-pub mod failure;
-pub mod legacy;
+pub(crate) mod failure;
+pub(crate) mod legacy;
 pub mod p521;
-pub mod peer;
-pub mod plain_http;
-pub mod rate;
-pub mod resumption;
+pub(crate) mod peer;
+pub(crate) mod plain_http;
+pub(crate) mod rate;
+pub(crate) mod resumption;
 pub mod secp384_mlkem;
-pub mod server;
-pub mod server_verifier;
-pub mod unverified;
-pub mod verifier;
+pub(crate) mod server;
+pub(crate) mod server_verifier;
+pub(crate) mod unverified;
+pub(crate) mod verifier;
 
 pub use peer::{Peer, PeerCertificate, TlsState};
 pub use rate::RateLimit;

@@ -178,7 +178,7 @@ fn summary(certificate: &CertificateDer<'_>) -> PeerCertificate {
 
 /// A certificate as the log names it: `<subject> SHA-256: <hex>`.
 #[must_use]
-pub fn description(certificate: &CertificateDer<'_>) -> String {
+pub(crate) fn description(certificate: &CertificateDer<'_>) -> String {
     let PeerCertificate { subject, cert_sha256, .. } = summary(certificate);
     format!("{subject} SHA-256: {cert_sha256}")
 }

@@ -20,7 +20,7 @@ const LENGTH_BYTES: usize = 3;
 
 /// Makes tickets, and takes back those whose certificates are still good.
 #[derive(Debug)]
-pub struct VerifiedTickets {
+pub(crate) struct VerifiedTickets {
     /// Encrypts the tickets.
     pub inner: Arc<dyn ProducesTickets>,
     /// Verified the certificates when they were presented.

@@ -315,7 +315,7 @@ fn groups(options: &TlsOptions) -> Vec<&'static dyn SupportedKxGroup> {
 }
 
 /// When a certificate expires; `None` if it cannot be read.
-pub fn expiry(certificate: &[u8]) -> Option<SystemTime> {
+pub(crate) fn expiry(certificate: &[u8]) -> Option<SystemTime> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let seconds = u64::try_from(parsed.validity().not_after.timestamp()).ok()?;
     UNIX_EPOCH.checked_add(Duration::from_secs(seconds))

@@ -24,7 +24,7 @@ const DEFAULT_VALIDITY: i64 = 3600;
 
 /// See the module.
 #[derive(Clone, Debug)]
-pub struct ServerVerifier {
+pub(crate) struct ServerVerifier {
     /// Checks signatures, times and names.
     chains: Arc<WebPkiServerVerifier>,
     /// The authorities of the block.
@@ -41,7 +41,7 @@ pub struct ServerVerifier {
 
 impl ServerVerifier {
     /// What a block asks for. There is none where servers are not verified, or no authority is known.
-    pub fn new(
+    pub(crate) fn new(
         options: Option<&TlsOptions>,
         ocsp: &Arc<Ocsp>,
         needs_staple: Option<&'static str>,
@@ -67,7 +67,7 @@ impl ServerVerifier {
 
     /// The same for one connection, which may be made to an IP address.
     #[must_use]
-    pub fn for_address(&self, address: Option<IpAddr>) -> ServerVerifier {
+    pub(crate) fn for_address(&self, address: Option<IpAddr>) -> ServerVerifier {
         ServerVerifier { address, ..self.clone() }
     }
 

@@ -11,12 +11,12 @@ use std::sync::Arc;
 /// Takes any certificate. The server still has to show that it has the certificate's key, since
 /// what is agreed on with it must be between the two.
 #[derive(Debug)]
-pub struct AnyServer(Arc<CryptoProvider>);
+pub(crate) struct AnyServer(Arc<CryptoProvider>);
 
 impl AnyServer {
     /// With the algorithms of that provider.
     #[must_use]
-    pub fn new(provider: Arc<CryptoProvider>) -> AnyServer {
+    pub(crate) fn new(provider: Arc<CryptoProvider>) -> AnyServer {
         AnyServer(provider)
     }
 }

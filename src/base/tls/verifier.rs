@@ -42,23 +42,23 @@ thread_local! {
 }
 
 /// What was refused last on this thread; tells it once.
-pub fn take_refusal() -> Refusal {
+pub(crate) fn take_refusal() -> Refusal {
     REFUSAL.with(|refusal| std::mem::take(&mut *refusal.borrow_mut()))
 }
 
 /// Makes this what was refused last on this thread.
-pub fn set_refusal(refusal: Refusal) {
+pub(crate) fn set_refusal(refusal: Refusal) {
     REFUSAL.with(|last| *last.borrow_mut() = refusal);
 }
 
 /// The failure that follows on this thread is called like this.
-pub fn refuse_as(text: &str) {
+pub(crate) fn refuse_as(text: &str) {
     set_refusal(Refusal { certificates: Vec::new(), instead: Some(text.to_owned()) });
 }
 
 /// Clients whose certificates' status is asked for.
 #[derive(Debug)]
-pub struct StatusCheck {
+pub(crate) struct StatusCheck {
     /// Who asks.
     pub ocsp: Arc<Ocsp>,
     /// The rules.
@@ -86,7 +86,7 @@ impl StatusCheck {
 
 /// A verifier that remembers what it refuses.
 #[derive(Debug)]
-pub struct RecordingVerifier {
+pub(crate) struct RecordingVerifier {
     /// Checks signatures and times.
     pub inner: Arc<dyn ClientCertVerifier>,
     /// Is asked about certificates that the former refuses.

@@ -237,11 +237,6 @@ impl Client {
         self.login.options.protocol >= 1 && self.shared.had_first_pong()
     }
 
-    /// Whether it understands asynchronous INFO at all.
-    pub fn knows_async_info(&self) -> bool {
-        self.login.options.protocol >= 1
-    }
-
     /// Closes the connection; the first reason counts.
     pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
         let first = self.reason.is_none();

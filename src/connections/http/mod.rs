@@ -9,7 +9,7 @@
 //! * [`connection`]: hands the action to the client as CONNECT, SUB and PUB;
 //! * [`responder`]: a layer that turns what the client is sent into the HTTP response.
 
-pub mod connection;
+pub(crate) mod connection;
 pub mod request;
 pub mod responder;
 

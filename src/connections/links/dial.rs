@@ -8,17 +8,17 @@ use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 /// The default connect timeout.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error of [`dial`] for a name that resolves only to this server.
-pub const ONLY_ITSELF: &str = "no other server has that name";
+pub(crate) const ONLY_ITSELF: &str = "no other server has that name";
 
 /// Connects to one of the addresses that a `host:port` resolves to. `random` picks the first one to try; resolved
 /// addresses for which `is_own` holds are skipped.
 ///
 /// # Errors
 /// Returns the text of the last failure, or [`ONLY_ITSELF`].
-pub fn dial(
+pub(crate) fn dial(
     address: &str,
     random: u64,
     timeout: Duration,
@@ -59,7 +59,7 @@ fn connect_to_any(
 }
 
 /// Whether a failed attempt is logged as an error rather than at debug level. `again` marks a reconnect.
-pub fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
+pub(crate) fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
     let every = if again { options.reconnect_error_reports } else { options.connect_error_reports };
     attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
 }
@@ -69,7 +69,7 @@ pub fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
 ///
 /// # Errors
 /// `advertise` is not a valid address; the text names `option`.
-pub fn advertised(
+pub(crate) fn advertised(
     option: &str,
     advertise: &str,
     host: &str,

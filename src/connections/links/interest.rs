@@ -38,7 +38,7 @@ const RESEND_MS: u64 = 5;
 const MAX_HELD_ROUNDS: u32 = 32;
 
 /// A subscription as the engines see it.
-pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
+pub(crate) fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
     let (subject, queue) = (subscription.subject(), subscription.queue());
     Subscribed { subject, queue, origin: subscription.origin() }
 }
@@ -81,7 +81,7 @@ impl ChangedAccounts {
 }
 
 /// Tracks which interest one connection has yet to send.
-pub struct InterestSender {
+pub(crate) struct InterestSender {
     changed: Arc<ChangedAccounts>,
     limits: LinkLimits,
     log: LinkLog,
@@ -100,7 +100,7 @@ pub struct InterestSender {
 
 impl InterestSender {
     /// Creates the state of a connection that follows no account yet.
-    pub fn new(link: &LinkState, egress: Arc<Egress>) -> InterestSender {
+    pub(crate) fn new(link: &LinkState, egress: Arc<Egress>) -> InterestSender {
         let (server, reactor) = (&link.server, link.reactor);
         let changed =
             ChangedAccounts { accounts: Mutex::default(), server: server.clone(), reactor, egress };
@@ -118,7 +118,7 @@ impl InterestSender {
     }
 
     /// Starts sending the interest of an account. Returns `false` if it is already followed.
-    pub fn follow(&mut self, account: &Arc<Account>) -> bool {
+    pub(crate) fn follow(&mut self, account: &Arc<Account>) -> bool {
         if !account.definition().service_exports.is_empty() {
             // The first request must not overtake the interest in its reply.
             account.responses(self.changed.server.core().random_below(u64::MAX));
@@ -135,7 +135,7 @@ impl InterestSender {
 
     /// Follows those of the server's accounts that are wanted, and no others. Calls `begins` for each that is
     /// new.
-    pub fn follow_all(
+    pub(crate) fn follow_all(
         &mut self,
         server: &ServerCore,
         wanted: impl Fn(&Account) -> bool,
@@ -158,7 +158,7 @@ impl InterestSender {
 
     /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them. `say` appends
     /// the line for one subscription.
-    pub fn retract(
+    pub(crate) fn retract(
         &mut self,
         wanted: impl Fn(&Account) -> bool,
         mut say: impl FnMut(&Account, &Arc<Subscription>),
@@ -177,7 +177,7 @@ impl InterestSender {
     }
 
     /// Schedules all interest to be resent, for a peer that may have rejected some of it.
-    pub fn repeat(&mut self) {
+    pub(crate) fn repeat(&mut self) {
         for (id, (account, follower)) in &self.followed {
             account.read_interest_again(follower);
             self.repeated.insert(*id);
@@ -188,7 +188,7 @@ impl InterestSender {
     /// Sends one batch of interest changes and schedules the rest. `say` appends the line for a change and returns
     /// whether the peer now knows the subscription. Its last argument is `true` during a resend, see
     /// [`InterestSender::repeat`].
-    pub fn notify(
+    pub(crate) fn notify(
         &mut self,
         io: &mut Io<'_>,
         mut say: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>, bool) -> bool,
@@ -249,7 +249,7 @@ impl InterestSender {
     }
 
     /// Stops following all accounts.
-    pub fn end(self) {
+    pub(crate) fn end(self) {
         for (account, follower) in self.followed.into_values() {
             account.unfollow(follower);
         }

@@ -16,18 +16,18 @@
 //! - [`tls`]: TLS between servers;
 //! - [`traced`]: message tracing.
 
-pub mod dial;
-pub mod gateway;
+pub(crate) mod dial;
+pub(crate) mod gateway;
 mod input;
-pub mod interest;
-pub mod leafnode;
-pub mod proxy;
-pub mod remote;
-pub mod route;
+pub(crate) mod interest;
+pub(crate) mod leafnode;
+pub(crate) mod proxy;
+pub(crate) mod remote;
+pub(crate) mod route;
 pub mod s2;
-pub mod state;
-pub mod tls;
-pub mod traced;
+pub(crate) mod state;
+pub(crate) mod tls;
+pub(crate) mod traced;
 
 pub use gateway::manager::Gateways;
 pub use leafnode::manager::Leafnodes;

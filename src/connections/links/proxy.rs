@@ -15,7 +15,7 @@ const MAX_HEAD_BYTES: usize = 16 * 1024;
 ///
 /// # Errors
 /// Returns a message for the log.
-pub fn dial_through(
+pub(crate) fn dial_through(
     proxy: &HttpProxyOptions,
     target: &str,
     random: u64,

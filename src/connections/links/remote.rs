@@ -36,7 +36,7 @@ struct Known {
 type AccountAt = u32;
 
 /// The subscriptions that one peer has sent, by account.
-pub struct RemoteInterest {
+pub(crate) struct RemoteInterest {
     hasher: RandomState,
     accounts: Vec<Known>,
     by_name: HashMap<Box<str>, AccountAt>,
@@ -96,7 +96,7 @@ fn renewed(subscription: &Arc<Subscription>) -> Arc<Subscription> {
 
 impl RemoteInterest {
     /// Stops using the origin cluster as part of a subscription's key.
-    pub fn ignore_origins(&mut self) {
+    pub(crate) fn ignore_origins(&mut self) {
         self.ignores_origins = true;
     }
 
@@ -131,7 +131,7 @@ impl RemoteInterest {
 
     /// Returns the account of that name, if it exists. An unknown name adds no entry.
     #[inline]
-    pub fn account(&mut self, server: &ServerCore, name: &[u8]) -> Option<&Arc<Account>> {
+    pub(crate) fn account(&mut self, server: &ServerCore, name: &[u8]) -> Option<&Arc<Account>> {
         let at = match self.find(name) {
             Some(at) => at,
             None => {
@@ -143,7 +143,7 @@ impl RemoteInterest {
     }
 
     /// Asks the account resolver, if there is one, for an account that the peer has subscribed in.
-    pub fn fetch_account(&mut self, server: &ServerCore, name: &[u8]) {
+    pub(crate) fn fetch_account(&mut self, server: &ServerCore, name: &[u8]) {
         let known = self.find(name).and_then(|at| self.accounts.get_mut(at as usize));
         if let Some(known) = known.filter(|k| k.fetched.is_none_or(|at| at.elapsed() > FETCH_AGAIN))
         {
@@ -153,7 +153,7 @@ impl RemoteInterest {
     }
 
     /// Whether the peer has a queue subscription in that account.
-    pub fn has_queue_group(&mut self, account: &[u8]) -> bool {
+    pub(crate) fn has_queue_group(&mut self, account: &[u8]) -> bool {
         let at = self.find(account);
         self.table
             .iter()
@@ -161,13 +161,13 @@ impl RemoteInterest {
     }
 
     /// How many subscriptions there are.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.table.len()
     }
 
     /// Returns the peer's weight for a subscription: 0 if it has none, 1 for a plain one. Only for connections that
     /// carry one account.
-    pub fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
+    pub(crate) fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (0, self.origin(origin), subject, queue);
         let found = self.table.find(widened(self.hasher.hash_one(wanted) as u32), |entry| {
@@ -181,7 +181,7 @@ impl RemoteInterest {
 
     /// Adds a subscription of the peer in `account`, or updates the weight of a queue group. Returns `false` if the
     /// subscription is new and the account is unknown here.
-    pub fn subscribe(
+    pub(crate) fn subscribe(
         &mut self,
         server: &ServerCore,
         link: &Arc<Link>,
@@ -223,7 +223,7 @@ impl RemoteInterest {
     }
 
     /// Removes a subscription of the peer. An unknown subscription is ignored.
-    pub fn unsubscribe(&mut self, account: &[u8], what: &Interest<'_>) {
+    pub(crate) fn unsubscribe(&mut self, account: &[u8], what: &Interest<'_>) {
         let Some(at) = self.find(account) else { return };
         let ignores = self.ignores_origins;
         let wanted: Key<'_> = (at, self.origin(what.origin), what.subject, what.queue);
@@ -245,7 +245,7 @@ impl RemoteInterest {
     }
 
     /// Adds the batched subscriptions to their account. Call it at the end of a read and before delivering a message.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         if self.waiting.is_empty() {
             return;
         }
@@ -262,7 +262,7 @@ impl RemoteInterest {
     }
 
     /// Moves the peer's subscriptions into or out of accounts that were added, replaced or removed.
-    pub fn accounts_changed(&mut self, server: &ServerCore) {
+    pub(crate) fn accounts_changed(&mut self, server: &ServerCore) {
         self.flush();
         let mut changed = HashMap::new();
         for (at, known) in self.accounts.iter_mut().enumerate() {
@@ -304,7 +304,7 @@ impl RemoteInterest {
     }
 
     /// Removes all subscriptions of one account.
-    pub fn forget_account(&mut self, name: &str) {
+    pub(crate) fn forget_account(&mut self, name: &str) {
         self.flush();
         let Some(at) = self.by_name.get(name).copied() else { return };
         let gone: Vec<_> =
@@ -314,7 +314,7 @@ impl RemoteInterest {
 
     /// Removes everything; the connection has ended. Many subscriptions are removed by a thread of their own, so
     /// that the other connections of the reactor do not wait. Messages are not sent to a closed link meanwhile.
-    pub fn forget_all(&mut self) {
+    pub(crate) fn forget_all(&mut self) {
         if self.table.len() <= MAX_FORGOTTEN_IN_A_TURN {
             return self.forget(|_| true);
         }
@@ -332,7 +332,7 @@ impl RemoteInterest {
     }
 
     /// Removes the subscriptions whose subject is `unwanted`.
-    pub fn forget(&mut self, unwanted: impl Fn(&[u8]) -> bool) {
+    pub(crate) fn forget(&mut self, unwanted: impl Fn(&[u8]) -> bool) {
         self.flush();
         let mut by_account: HashMap<AccountAt, Vec<Arc<Subscription>>> = HashMap::new();
         for (at, subscription, _) in self.table.extract_if(|entry| unwanted(entry.1.subject())) {

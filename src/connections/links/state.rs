@@ -31,21 +31,21 @@ use std::time::Duration;
 use std::time::Instant;
 
 /// A ping may be due.
-pub const TIMER_PING: u8 = 1;
+pub(crate) const TIMER_PING: u8 = 1;
 /// The handshake has timed out.
-pub const TIMER_HANDSHAKE: u8 = 2;
+pub(crate) const TIMER_HANDSHAKE: u8 = 2;
 /// More interest can be sent to the peer.
-pub const TIMER_SEND_INTEREST: u8 = 3;
+pub(crate) const TIMER_SEND_INTEREST: u8 = 3;
 
 /// The TLS handshake has timed out.
-pub const TIMER_TLS: u8 = 7;
+pub(crate) const TIMER_TLS: u8 = 7;
 
 /// Timeout of the whole handshake, unless another one is configured.
-pub const HANDSHAKE: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// Accumulates the traffic of one account during a read, to avoid updating shared counters for each message.
 #[derive(Default)]
-pub struct AccountTraffic {
+pub(crate) struct AccountTraffic {
     account: Option<(Arc<Account>, TrafficBatch)>,
     /// Deliveries to clients of all accounts.
     delivered: TrafficBatch,
@@ -54,7 +54,7 @@ pub struct AccountTraffic {
 impl AccountTraffic {
     /// Counts a message of `bytes` bytes. Call it before the delivery, which counts for that account too.
     #[inline]
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         fanout: &mut Fanout,
         link: &LinkState,
@@ -72,7 +72,7 @@ impl AccountTraffic {
     }
 
     /// Adds the accumulated traffic to the shared counters, at the end of a read.
-    pub fn settle(&mut self, fanout: &mut Fanout, link: &LinkState) {
+    pub(crate) fn settle(&mut self, fanout: &mut Fanout, link: &LinkState) {
         self.settle_account(fanout, link);
         link.server.core().stats.client_traffic.add(&std::mem::take(&mut self.delivered));
     }
@@ -91,7 +91,7 @@ impl AccountTraffic {
 
 /// Returns the login timeout for a configured value. The reference's defaults are replaced: they are too short when
 /// all peers reconnect at once.
-pub fn login_time(configured: Duration) -> Duration {
+pub(crate) fn login_time(configured: Duration) -> Duration {
     const DEFAULTS: [Duration; 3] =
         [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(3)];
     if DEFAULTS.contains(&configured) { HANDSHAKE } else { configured }
@@ -141,7 +141,7 @@ pub struct LinkState {
 }
 
 /// Maps an engine's close reason to a `ClosedState`.
-pub fn closed_state(reason: Reason) -> ClosedState {
+pub(crate) fn closed_state(reason: Reason) -> ClosedState {
     match reason {
         Reason::DuplicateRoute => ClosedState::DuplicateRoute,
         Reason::WrongPort => ClosedState::WrongPort,
@@ -157,7 +157,7 @@ pub fn closed_state(reason: Reason) -> ClosedState {
 }
 
 /// Converts a duration to the milliseconds that timers take.
-pub fn millis(time: Duration) -> u64 {
+pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4)
 }
 

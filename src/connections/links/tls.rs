@@ -36,7 +36,7 @@ pub struct LinkTls {
 
 /// Returns whether the peer's certificate names the configured user or a known server, or `None` if a password
 /// decides instead.
-pub fn certificate_decides(
+pub(crate) fn certificate_decides(
     tls: Option<&TlsOptions>,
     secured: Option<&TlsState>,
     user: &str,
@@ -74,7 +74,7 @@ fn covers(name: &str, host: &str) -> bool {
 
 /// The warning for routes and gateways with OCSP stapling. rustls has no way to put a staple into the Certificate
 /// message of a TLS client: up to 0.24.0-dev.2, `client::tls13` builds it with `None` for the OCSP response.
-pub const NO_STAPLE_WHEN_DIALING: &str = "this server sends no OCSP staple on connections that it dials, so Go \
+pub(crate) const NO_STAPLE_WHEN_DIALING: &str = "this server sends no OCSP staple on connections that it dials, so Go \
     servers that staple refuse them with \"peer missing OCSP Staple\"; set `ocsp { mode: never }` on all servers \
     while any of them is a Go server";
 

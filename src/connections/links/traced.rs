@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// Whether a message may request a trace. A cheap check with false positives.
 #[inline]
-pub fn may_be_traced(message: &Message<'_>) -> bool {
+pub(crate) fn may_be_traced(message: &Message<'_>) -> bool {
     message.header_len > 0
         && message.payload_crlf.get(..message.header_len).is_some_and(may_request)
 }

@@ -11,25 +11,25 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// The JetStream error codes that MQTT handles.
-pub mod code {
+pub(crate) mod code {
     /// There is no such consumer.
-    pub const CONSUMER_NOT_FOUND: u16 = 10014;
+    pub(crate) const CONSUMER_NOT_FOUND: u16 = 10014;
     /// There is no message of that subject.
-    pub const NO_MESSAGE: u16 = 10037;
+    pub(crate) const NO_MESSAGE: u16 = 10037;
     /// There is no message of that sequence.
-    pub const SEQUENCE_NOT_FOUND: u16 = 10043;
+    pub(crate) const SEQUENCE_NOT_FOUND: u16 = 10043;
     /// The message could not be deleted, usually because it is already gone.
-    pub const DELETE_FAILED: u16 = 10057;
+    pub(crate) const DELETE_FAILED: u16 = 10057;
     /// There is another stream of that name.
-    pub const STREAM_NAME_IN_USE: u16 = 10058;
+    pub(crate) const STREAM_NAME_IN_USE: u16 = 10058;
     /// There is no such stream.
-    pub const STREAM_NOT_FOUND: u16 = 10059;
+    pub(crate) const STREAM_NOT_FOUND: u16 = 10059;
     /// The last message of the subject is not the expected one.
-    pub const WRONG_LAST_SEQUENCE: u16 = 10071;
+    pub(crate) const WRONG_LAST_SEQUENCE: u16 = 10071;
     /// The same, while a cluster is still storing another message of the subject.
-    pub const WRONG_LAST_SEQUENCE_PENDING: u16 = 10164;
+    pub(crate) const WRONG_LAST_SEQUENCE_PENDING: u16 = 10164;
     /// The stream rejected a message.
-    pub const STORE_FAILED: u16 = 10077;
+    pub(crate) const STORE_FAILED: u16 = 10077;
 }
 
 /// A request to JetStream.
@@ -57,12 +57,12 @@ fn request(kind: &'static str, subject: String, body: Vec<u8>) -> Request {
 }
 
 /// Requests a stream's info.
-pub fn stream_info(stream: &str) -> Request {
+pub(crate) fn stream_info(stream: &str) -> Request {
     request("SL", format!("STREAM.INFO.{stream}"), Vec::new())
 }
 
 /// Lists a stream's subjects that match a filter, starting at `offset`.
-pub fn stream_subjects(stream: &str, filter: &str, offset: u64) -> Request {
+pub(crate) fn stream_subjects(stream: &str, filter: &str, offset: u64) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
         offset: u64,
@@ -73,22 +73,22 @@ pub fn stream_subjects(stream: &str, filter: &str, offset: u64) -> Request {
 }
 
 /// Creates a stream.
-pub fn create_stream(config: &StreamConfig) -> Request {
+pub(crate) fn create_stream(config: &StreamConfig) -> Request {
     request("SC", format!("STREAM.CREATE.{}", config.name), json(config))
 }
 
 /// Changes a stream.
-pub fn update_stream(stream: &str, config: &serde_json::Value) -> Request {
+pub(crate) fn update_stream(stream: &str, config: &serde_json::Value) -> Request {
     request("SU", format!("STREAM.UPDATE.{stream}"), json(config))
 }
 
 /// Deletes a stream.
-pub fn delete_stream(stream: &str) -> Request {
+pub(crate) fn delete_stream(stream: &str) -> Request {
     request("SD", format!("STREAM.DELETE.{stream}"), Vec::new())
 }
 
 /// Lists stream names, starting at `offset`.
-pub fn stream_names(offset: u64) -> Request {
+pub(crate) fn stream_names(offset: u64) -> Request {
     #[derive(Serialize)]
     struct Body {
         offset: u64,
@@ -97,12 +97,12 @@ pub fn stream_names(offset: u64) -> Request {
 }
 
 /// Stores a message whose subject begins with `$`.
-pub fn store(subject: String, body: Vec<u8>) -> Request {
+pub(crate) fn store(subject: String, body: Vec<u8>) -> Request {
     request("MS", subject, body)
 }
 
 /// Removes the messages of a subject.
-pub fn purge(stream: &str, filter: &str) -> Request {
+pub(crate) fn purge(stream: &str, filter: &str) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
         filter: &'a str,
@@ -111,7 +111,7 @@ pub fn purge(stream: &str, filter: &str) -> Request {
 }
 
 /// Creates a durable consumer, or updates the existing one.
-pub fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request {
+pub(crate) fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
         stream_name: &'a str,
@@ -122,12 +122,12 @@ pub fn create_consumer(stream: &str, config: &ConsumerConfig) -> Request {
 }
 
 /// Deletes a consumer.
-pub fn delete_consumer(stream: &str, name: &str) -> Request {
+pub(crate) fn delete_consumer(stream: &str, name: &str) -> Request {
     request("CD", format!("CONSUMER.DELETE.{stream}.{name}"), Vec::new())
 }
 
 /// Loads the last message of a subject.
-pub fn load_last(stream: &str, subject: &str) -> Request {
+pub(crate) fn load_last(stream: &str, subject: &str) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
         last_by_subj: &'a str,
@@ -137,7 +137,7 @@ pub fn load_last(stream: &str, subject: &str) -> Request {
 }
 
 /// Loads the first message of a subject from that sequence on.
-pub fn load_next(stream: &str, subject: &str, sequence: u64) -> Request {
+pub(crate) fn load_next(stream: &str, subject: &str, sequence: u64) -> Request {
     #[derive(Serialize)]
     struct Body<'a> {
         seq: u64,
@@ -148,7 +148,7 @@ pub fn load_next(stream: &str, subject: &str, sequence: u64) -> Request {
 }
 
 /// Deletes a message.
-pub fn delete_message(stream: &str, sequence: u64) -> Request {
+pub(crate) fn delete_message(stream: &str, sequence: u64) -> Request {
     #[derive(Serialize)]
     struct Body {
         seq: u64,
@@ -159,7 +159,12 @@ pub fn delete_message(stream: &str, sequence: u64) -> Request {
 }
 
 /// Stores the record of a session. A non-zero `expected` must be the sequence of its last record.
-pub fn save_session(session: IdHash, domain: &str, expected: u64, record: Vec<u8>) -> Request {
+pub(crate) fn save_session(
+    session: IdHash,
+    domain: &str,
+    expected: u64,
+    record: Vec<u8>,
+) -> Request {
     let header = match expected {
         0 => Vec::new(),
         sequence => {
@@ -176,7 +181,7 @@ pub fn save_session(session: IdHash, domain: &str, expected: u64, record: Vec<u8
 }
 
 /// Loads the record of a session.
-pub fn load_session(session: IdHash, domain: &str) -> Request {
+pub(crate) fn load_session(session: IdHash, domain: &str) -> Request {
     load_last(SESSIONS, &session_subject(session, domain))
 }
 
@@ -187,7 +192,7 @@ fn session_subject(session: IdHash, domain: &str) -> String {
 /// An error returned by the JetStream API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct ApiError {
+pub(crate) struct ApiError {
     /// The JetStream error code.
     pub err_code: u16,
     /// The human-readable description.
@@ -202,7 +207,7 @@ impl fmt::Display for ApiError {
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// JetStream returned an error.
     Refused(ApiError),
     /// There was no response, or an invalid one.
@@ -211,7 +216,7 @@ pub enum Failure {
 
 impl Failure {
     /// Whether this is the JetStream error with that code.
-    pub fn is(&self, code: u16) -> bool {
+    pub(crate) fn is(&self, code: u16) -> bool {
         matches!(self, Failure::Refused(error) if error.err_code == code)
     }
 }
@@ -228,7 +233,7 @@ impl fmt::Display for Failure {
 /// A stored message, as the API gives it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct StoredMessage {
+pub(crate) struct StoredMessage {
     /// Its subject.
     pub subject: String,
     /// Its sequence.
@@ -241,12 +246,12 @@ pub struct StoredMessage {
 
 impl StoredMessage {
     /// The decoded header, or empty.
-    pub fn header(&self) -> Vec<u8> {
+    pub(crate) fn header(&self) -> Vec<u8> {
         decode(self.hdrs.as_deref())
     }
 
     /// The decoded payload.
-    pub fn payload(&self) -> Vec<u8> {
+    pub(crate) fn payload(&self) -> Vec<u8> {
         decode(self.data.as_deref())
     }
 }
@@ -259,7 +264,7 @@ fn decode(text: Option<&str>) -> Vec<u8> {
 /// The part of a stream's state that MQTT uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct StreamState {
+pub(crate) struct StreamState {
     /// The matching subjects, each with its message count.
     pub subjects: Option<BTreeMap<String, u64>>,
 }
@@ -267,14 +272,14 @@ pub struct StreamState {
 /// The other replicas of a stream.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     replicas: Option<Vec<serde::de::IgnoredAny>>,
 }
 
 /// A JetStream API response. Each request type fills some of the fields.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct ApiResponse {
+pub(crate) struct ApiResponse {
     error: Option<ApiError>,
     /// For a publish: the stream sequence of the message.
     pub seq: Option<u64>,
@@ -298,7 +303,7 @@ impl ApiResponse {
     ///
     /// # Errors
     /// The response is an API error or is malformed.
-    pub fn read(json: &[u8]) -> Result<ApiResponse, Failure> {
+    pub(crate) fn read(json: &[u8]) -> Result<ApiResponse, Failure> {
         if json.trim_ascii_start().starts_with(b"[") {
             return Err(Failure::Other("answer is no object".to_owned()));
         }
@@ -312,7 +317,7 @@ impl ApiResponse {
     }
 
     /// The number of servers that hold the stream.
-    pub fn replicas(&self) -> usize {
+    pub(crate) fn replicas(&self) -> usize {
         let others = self.cluster.as_ref().and_then(|cluster| cluster.replicas.as_ref());
         1 + others.map_or(0, Vec::len)
     }

@@ -14,7 +14,7 @@
 //! a name reserved for servers, is encoded in `Nmqtt-User-Property`.
 //! Another property whose value a header cannot hold becomes `Nmqtt-Encoded:<header name>.<base64>`.
 
-pub use crate::core::peers::mqtt::{Published, published};
+pub(crate) use crate::core::peers::mqtt::{Published, published};
 
 use crate::core::peers::mqtt::{DOMAIN, PUBLISH, START};
 use data_encoding::BASE64;
@@ -68,7 +68,7 @@ fn put(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 
 /// Appends the header of a message to subscribers, or of its stored copy.
 #[inline]
-pub fn put_header(out: &mut Vec<u8>, published: Published, extra: &MessageProperties<'_>) {
+pub(crate) fn put_header(out: &mut Vec<u8>, published: Published, extra: &MessageProperties<'_>) {
     out.extend_from_slice(START);
     out.push(b'0' + published.qos as u8);
     if published.retain {
@@ -81,7 +81,7 @@ pub fn put_header(out: &mut Vec<u8>, published: Published, extra: &MessageProper
 
 /// Appends the header of a message that waits for its PUBREL. `original` is the subject before a
 /// mapping, and `domain` that of the session; either may be empty.
-pub fn put_staged_header(
+pub(crate) fn put_staged_header(
     out: &mut Vec<u8>,
     published: Published,
     subject: &[u8],
@@ -109,7 +109,7 @@ fn put_domain(out: &mut Vec<u8>, domain: &str) {
 }
 
 /// Whether the header names another domain than this one.
-pub fn is_of_another_domain(header: &[u8], domain: &str) -> bool {
+pub(crate) fn is_of_another_domain(header: &[u8], domain: &str) -> bool {
     headers::get(header, DOMAIN).is_some_and(|named| named != domain.as_bytes())
 }
 
@@ -120,7 +120,7 @@ fn put_flags(out: &mut Vec<u8>, published: Published) {
 }
 
 /// Appends the properties of MQTT 5 as headers.
-pub fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
+pub(crate) fn put_extra(out: &mut Vec<u8>, extra: &MessageProperties<'_>) {
     if extra.is_empty() {
         return;
     }
@@ -184,7 +184,7 @@ fn text_fields(header: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)> {
 }
 
 /// Whether there is no header, or one with nothing but the QoS.
-pub fn is_plain(header: &[u8]) -> bool {
+pub(crate) fn is_plain(header: &[u8]) -> bool {
     header.is_empty() || (header.len() <= PLAIN_HEADER_BYTES && header.starts_with(START))
 }
 
@@ -204,13 +204,13 @@ fn put_user_property(out: &mut Vec<u8>, name: &str, value: &str) {
 }
 
 /// Returns a staged message's subject, and its subject before mapping.
-pub fn staged_subjects(header: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn staged_subjects(header: &[u8]) -> Option<(&[u8], &[u8])> {
     let subject = headers::get(header, SUBJECT).filter(|subject| !subject.is_empty())?;
     Some((subject, headers::get(header, MAPPED).unwrap_or_default()))
 }
 
 /// The properties of a staged message, as [`MessageProperties::lines`].
-pub fn property_lines(header: &[u8]) -> Vec<u8> {
+pub(crate) fn property_lines(header: &[u8]) -> Vec<u8> {
     let mut lines = Vec::new();
     for (name, value) in headers::fields(header) {
         if ![PUBLISH, SUBJECT, MAPPED, DOMAIN].contains(&name) {
@@ -221,12 +221,12 @@ pub fn property_lines(header: &[u8]) -> Vec<u8> {
 }
 
 /// Whether the header names that client as the publisher, for No Local.
-pub fn is_published_by(header: &[u8], client: &[u8]) -> bool {
+pub(crate) fn is_published_by(header: &[u8], client: &[u8]) -> bool {
     header.len() > PLAIN_HEADER_BYTES && headers::get(header, PUBLISHER) == Some(client)
 }
 
 /// The header of a PUBREL that waits for its PUBCOMP. `domain` is that of the session, or empty.
-pub fn release_header(id: u16, domain: &str) -> Vec<u8> {
+pub(crate) fn release_header(id: u16, domain: &str) -> Vec<u8> {
     let mut header = VERSION_LINE.to_vec();
     put(&mut header, RELEASE, Decimal::new(u64::from(id)).as_bytes());
     put_domain(&mut header, domain);
@@ -235,13 +235,13 @@ pub fn release_header(id: u16, domain: &str) -> Vec<u8> {
 }
 
 /// Returns the packet id in a PUBREL header, or 0 if there is none.
-pub fn released(header: &[u8]) -> u16 {
+pub(crate) fn released(header: &[u8]) -> u16 {
     let digits = headers::get(header, RELEASE).and_then(|value| std::str::from_utf8(value).ok());
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
 /// The message expiry interval in seconds from publication; `None` if the message never expires.
-pub fn expiry(header: &[u8]) -> Option<u64> {
+pub(crate) fn expiry(header: &[u8]) -> Option<u64> {
     if header.len() <= PLAIN_HEADER_BYTES {
         return None;
     }
@@ -249,17 +249,17 @@ pub fn expiry(header: &[u8]) -> Option<u64> {
 }
 
 /// When a message that was stored at `stored_ms` expires, in milliseconds since the epoch.
-pub fn expires_at(header: &[u8], stored_ms: u64) -> Option<u64> {
+pub(crate) fn expires_at(header: &[u8], stored_ms: u64) -> Option<u64> {
     expiry(header).map(|seconds| stored_ms.saturating_add(seconds.saturating_mul(1000)))
 }
 
 /// The expiry interval that is left at `now`, in seconds.
-pub fn seconds_left(expires_at: u64, now: u64) -> u32 {
+pub(crate) fn seconds_left(expires_at: u64, now: u64) -> u32 {
     u32::try_from(expires_at.saturating_sub(now).div_ceil(1000)).unwrap_or(u32::MAX)
 }
 
 /// The response topic among the headers.
-pub fn response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
+pub(crate) fn response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
     if is_plain(header) {
         return None;
     }
@@ -267,7 +267,7 @@ pub fn response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
 }
 
 /// Calls `give` with each MQTT 5 property in the header, except expiry and response topic.
-pub fn properties(header: &[u8], mut give: impl FnMut(Property<'_>)) {
+pub(crate) fn properties(header: &[u8], mut give: impl FnMut(Property<'_>)) {
     // A device's own properties with reserved names are encoded, so such headers are the server's.
     let is_from_device = published(header).is_some() || super::retained::is_retained(header);
     for (name, text) in text_fields(header) {

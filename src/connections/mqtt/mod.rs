@@ -9,20 +9,20 @@
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
 
-pub mod api;
-pub mod connection;
+pub(crate) mod api;
+pub(crate) mod connection;
 pub mod deliveries;
-pub mod message;
+pub(crate) mod message;
 pub mod names;
 mod publish;
-pub mod receiver;
+pub(crate) mod receiver;
 pub mod record;
 mod releases;
 pub mod retained;
-pub mod service;
-pub mod session;
+pub(crate) mod service;
+pub(crate) mod session;
 pub mod sessions;
-pub mod sparkplug;
+pub(crate) mod sparkplug;
 mod subscribe;
 mod trace;
 

@@ -109,7 +109,7 @@ impl<T: Untouched> DerefMut for Lazy<T> {
 
 impl Lazy<Target> {
     /// Refreshes the account's mappings, if the client has ever published.
-    pub fn look_again(&mut self, client: &Client) {
+    pub(super) fn look_again(&mut self, client: &Client) {
         if let Some(target) = &mut self.0 {
             target.look_at(client);
         }
@@ -194,7 +194,7 @@ const MAX_PUBRELS: usize = 64;
 
 impl Staged {
     /// Whether the client's packets must wait for PUBCOMPs.
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.pubrels.len() >= MAX_PUBRELS
     }
 }

@@ -55,7 +55,7 @@ const RETAIN_AS_PUBLISHED: u8 = 8;
 
 /// The subscription options of a topic filter. They may change during delivery.
 #[derive(Debug, Default)]
-pub struct Filter {
+pub(crate) struct Filter {
     options: AtomicU8,
     /// Subscription identifier; 0 for none.
     identifier: AtomicU32,
@@ -67,12 +67,12 @@ pub struct Filter {
 
 impl Filter {
     /// For a new subscription. `reserved` says that the filter begins with a wildcard.
-    pub fn new(reserved: bool) -> Filter {
+    pub(crate) fn new(reserved: bool) -> Filter {
         Filter { reserved, ..Filter::default() }
     }
 
     /// Sets how messages are to be delivered.
-    pub fn set(&self, qos: QoS, no_local: bool, retain_as_published: bool, identifier: u32) {
+    pub(crate) fn set(&self, qos: QoS, no_local: bool, retain_as_published: bool, identifier: u32) {
         let local = if no_local { NO_LOCAL } else { 0 };
         let retain = if retain_as_published { RETAIN_AS_PUBLISHED } else { 0 };
         self.options.store(qos as u8 | local | retain, Ordering::Relaxed);
@@ -80,17 +80,17 @@ impl Filter {
     }
 
     /// Sets whether its retained messages are still to be sent.
-    pub fn set_new(&self, is_new: bool) {
+    pub(crate) fn set_new(&self, is_new: bool) {
         self.is_new.store(is_new, Ordering::Release);
     }
 
     /// The maximum QoS of the subscription.
-    pub fn qos(&self) -> QoS {
+    pub(crate) fn qos(&self) -> QoS {
         QoS::from_number(self.options.load(Ordering::Relaxed) & QOS).unwrap_or(QoS::AtMostOnce)
     }
 
     /// The subscription identifier sent with every message; 0 for none.
-    pub fn identifier(&self) -> u32 {
+    pub(crate) fn identifier(&self) -> u32 {
         self.identifier.load(Ordering::Relaxed)
     }
 
@@ -106,7 +106,7 @@ impl Filter {
 }
 
 /// The destination of an MQTT subscription.
-pub enum Receiver {
+pub(crate) enum Receiver {
     /// Live messages, delivered with QoS 0.
     Live(Arc<Session>, Arc<Filter>),
     /// Messages with QoS 1 and 2 from the consumer with this hash.
@@ -299,7 +299,7 @@ impl MqttReceiver for Receiver {
 
 impl Receiver {
     /// The receiver of a subscription, if that is one of MQTT.
-    pub fn of(sub: &Subscription) -> Option<&Receiver> {
+    pub(crate) fn of(sub: &Subscription) -> Option<&Receiver> {
         let Destination::Mqtt(receiver) = &sub.to else { return None };
         (&**receiver as &dyn Any).downcast_ref()
     }

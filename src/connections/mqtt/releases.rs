@@ -13,7 +13,7 @@ const REMEMBERED: usize = 16_384;
 
 /// The recent releases of all accounts on this server.
 #[derive(Default)]
-pub struct Releases {
+pub(super) struct Releases {
     hasher: RandomState,
     /// Hashes of the staged messages: the newer generation, then the older one.
     generations: Mutex<[HashSet<u64>; 2]>,
@@ -21,7 +21,7 @@ pub struct Releases {
 
 impl Releases {
     /// Records the release of a staged message. Returns whether it is the first.
-    pub fn is_first(&self, account: u32, staged: &StoredMessage) -> bool {
+    pub(super) fn is_first(&self, account: u32, staged: &StoredMessage) -> bool {
         let key = self.hasher.hash_one((account, &staged.subject, staged.seq, &staged.time));
         let [newer, older] = &mut *self.generations.lock();
         if newer.len() >= REMEMBERED {

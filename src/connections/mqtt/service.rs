@@ -63,7 +63,7 @@ enum Task {
 }
 
 /// The subject prefixes that an account's connections use for JetStream requests.
-pub struct Names {
+pub(crate) struct Names {
     /// The prefix of reply subjects.
     pub replies: String,
     /// The prefix of API subjects.

@@ -3,7 +3,7 @@
 
 /// The Sparkplug message type of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Certificate {
+pub(crate) enum Certificate {
     /// NBIRTH or DBIRTH.
     Birth,
     /// NDEATH or DDEATH.
@@ -13,15 +13,15 @@ pub enum Certificate {
 }
 
 /// The topic prefix under which birth certificates are retained.
-pub const KEPT_TOPIC: &str = "$sparkplug/certificates/";
+pub(crate) const KEPT_TOPIC: &str = "$sparkplug/certificates/";
 /// The same as a subject.
-pub const KEPT_SUBJECT: &str = "$sparkplug.certificates.";
+pub(crate) const KEPT_SUBJECT: &str = "$sparkplug.certificates.";
 /// The namespace, `spBv1.0/` as a topic.
 const NAMESPACE: &[u8] = b"spBv1//0.";
 
 /// Returns the Sparkplug message type of a subject, or `None` for any other subject.
 #[inline]
-pub fn certificate(subject: &[u8]) -> Option<Certificate> {
+pub(crate) fn certificate(subject: &[u8]) -> Option<Certificate> {
     match subject.first() {
         Some(b's') => parse(subject, false),
         Some(b'$') => parse(subject.strip_prefix(KEPT_SUBJECT.as_bytes())?, true),
@@ -46,7 +46,7 @@ fn parse(subject: &[u8], is_kept: bool) -> Option<Certificate> {
 
 /// The payload of a death with `now` (milliseconds since the epoch) as its time. A payload that is no
 /// Protocol Buffers message stays as it is.
-pub fn with_time(payload: &[u8], now: u64) -> Vec<u8> {
+pub(crate) fn with_time(payload: &[u8], now: u64) -> Vec<u8> {
     /// The Protocol Buffers key of field 1 as a varint.
     const TIMESTAMP: u64 = 1 << 3;
     let mut out = Vec::with_capacity(payload.len() + 11);

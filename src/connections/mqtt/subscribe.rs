@@ -64,12 +64,12 @@ pub(super) struct Subscribing {
 
 impl Subscribing {
     /// Whether packet handling is suspended meanwhile.
-    pub fn holds_packets(&self) -> bool {
+    pub(super) fn holds_packets(&self) -> bool {
         !self.has_reply || self.is_awaited
     }
 
     /// Whether a packet with this first byte must wait for the one in progress.
-    pub fn has_to_wait(first: u8) -> bool {
+    pub(super) fn has_to_wait(first: u8) -> bool {
         matches!(type_of(first), packet_type::SUBSCRIBE | packet_type::UNSUBSCRIBE)
     }
 }

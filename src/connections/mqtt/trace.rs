@@ -7,19 +7,19 @@ use parser::mqtt::{Connect, Filters, PacketId, Publish, QoS, topic};
 
 /// Traces a sent packet that carries a packet id.
 #[cold]
-pub fn sent(client: &ClientShared, packet: &str, id: u16) {
+pub(super) fn sent(client: &ClientShared, packet: &str, id: u16) {
     client.trace_op(Direction::Outbound, packet, Some(format!("pi={id}").as_bytes()));
 }
 
 /// Traces a received packet that carries a packet id.
 #[cold]
-pub fn received(client: &ClientShared, packet: &str, id: PacketId) {
+pub(super) fn received(client: &ClientShared, packet: &str, id: PacketId) {
     client.trace_op(Direction::Inbound, packet, Some(format!("pi={id}").as_bytes()));
 }
 
 /// Traces a CONNECT.
 #[cold]
-pub fn connect(client: &ClientShared, connect: &Connect<'_>, client_id: &str) {
+pub(super) fn connect(client: &ClientShared, connect: &Connect<'_>, client_id: &str) {
     let mut text = format!("clientID={client_id}");
     if connect.keep_alive > 0 {
         let seconds = f64::from(connect.keep_alive) * 1.5;
@@ -43,14 +43,14 @@ pub fn connect(client: &ClientShared, connect: &Connect<'_>, client_id: &str) {
 
 /// Traces a CONNACK.
 #[cold]
-pub fn connack(client: &ClientShared, present: bool, code: u8) {
+pub(super) fn connack(client: &ClientShared, present: bool, code: u8) {
     let text = format!("sp={present} rc={code}");
     client.trace_op(Direction::Outbound, "CONNACK", Some(text.as_bytes()));
 }
 
 /// Traces a PUBLISH from the client.
 #[cold]
-pub fn publish(client: &ClientShared, packet: &Publish<'_>, topic: &str) {
+pub(super) fn publish(client: &ClientShared, packet: &Publish<'_>, topic: &str) {
     let id = packet.packet_id.map_or(0, PacketId::get);
     let text = publication(topic, packet.dup, packet.qos, packet.retain, packet.payload.len(), id);
     client.trace_op(Direction::Inbound, "PUBLISH", Some(text.as_bytes()));
@@ -59,7 +59,7 @@ pub fn publish(client: &ClientShared, packet: &Publish<'_>, topic: &str) {
 
 /// Traces a PUBLISH to the client.
 #[cold]
-pub fn delivered(
+pub(super) fn delivered(
     client: &ClientShared,
     subject: &[u8],
     qos: QoS,
@@ -84,7 +84,7 @@ fn publication(topic: &str, dup: bool, qos: QoS, retain: bool, size: usize, id: 
 
 /// Traces a SUBSCRIBE or UNSUBSCRIBE.
 #[cold]
-pub fn filters(client: &ClientShared, packet: &str, filters: Filters<'_>, id: PacketId) {
+pub(super) fn filters(client: &ClientShared, packet: &str, filters: Filters<'_>, id: PacketId) {
     let shown: Vec<String> = filters
         .iter()
         .map(|filter| {

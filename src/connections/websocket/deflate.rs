@@ -18,7 +18,7 @@ thread_local! {
 }
 
 /// Compresses the pieces of a message into `out`, which may hold something already.
-pub fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
+pub(crate) fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     COMPRESSOR.with_borrow_mut(|kept| {
         let compressor = kept.get_or_insert_with(|| Compress::new(Compression::fast(), false));
         compressor.reset();
@@ -48,7 +48,7 @@ pub fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
 
 /// Why a compressed message cannot be inflated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InflateError {
+pub(crate) enum InflateError {
     /// It exceeds the size limit.
     TooLong,
     /// It is corrupt; the error was detected at this input offset.
@@ -56,7 +56,7 @@ pub enum InflateError {
 }
 
 /// A compressed message that is being read.
-pub struct Inflating {
+pub(crate) struct Inflating {
     message: Vec<u8>,
     used: usize,
     /// Always `Some` until the drop returns it to the thread's cache.
@@ -70,7 +70,7 @@ pub struct Inflating {
 
 impl Inflating {
     /// `message` is all of its payload; it may be `limit` bytes long when inflated.
-    pub fn new(mut message: Vec<u8>, limit: u64) -> Inflating {
+    pub(crate) fn new(mut message: Vec<u8>, limit: u64) -> Inflating {
         message.extend_from_slice(&END);
         let kept = INFLATERS.with_borrow_mut(Vec::pop);
         let inflater = kept.unwrap_or_else(|| Decompress::new(false));
@@ -85,7 +85,7 @@ impl Inflating {
     }
 
     /// Whether all of the message was read.
-    pub fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         self.ended
     }
 
@@ -94,7 +94,11 @@ impl Inflating {
     ///
     /// # Errors
     /// The message is corrupt or too long. All bytes before the error were returned by earlier calls.
-    pub fn read(&mut self, out: &mut [u8], budget: &mut usize) -> Result<usize, InflateError> {
+    pub(crate) fn read(
+        &mut self,
+        out: &mut [u8],
+        budget: &mut usize,
+    ) -> Result<usize, InflateError> {
         let Some(inflater) = &mut self.inflater else { return Ok(0) };
         let mut filled = 0;
         while filled < out.len() && *budget > 0 && !self.ended && self.error.is_none() {

@@ -17,7 +17,7 @@ const MAX_HEAD_BYTES: usize = 16 * 1024;
 
 /// The parameters of the upgrade request.
 #[derive(Clone, Debug, Default)]
-pub struct Request {
+pub(crate) struct Request {
     /// `host:port` of the server.
     pub host: String,
     /// The path up to `/leafnode`, or empty.
@@ -31,7 +31,7 @@ pub struct Request {
 }
 
 /// The client-side WebSocket layer of one connection.
-pub struct Dialing {
+pub(crate) struct Dialing {
     wanted: Request,
     /// The expected `Sec-WebSocket-Accept` value.
     accept: String,
@@ -44,7 +44,7 @@ pub struct Dialing {
 
 impl Dialing {
     /// Creates the layer and its upgrade request; `key` is 16 random bytes.
-    pub fn new(wanted: Request, key: [u8; 16]) -> Dialing {
+    pub(crate) fn new(wanted: Request, key: [u8; 16]) -> Dialing {
         let key = BASE64.encode(&key);
         let path = wanted.path.trim_matches('/');
         let slash = if path.is_empty() { "" } else { "/" };

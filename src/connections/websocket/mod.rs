@@ -9,12 +9,12 @@
 //!
 //! After the upgrade, the connection is a [`Client`](crate::connections::client::Client) like any other.
 
-pub mod deflate;
-pub mod dial;
+pub(crate) mod deflate;
+pub(crate) mod dial;
 pub mod frames;
-pub mod origin;
-pub mod pre_connect;
-pub mod upgrade;
+pub(crate) mod origin;
+pub(crate) mod pre_connect;
+pub(crate) mod upgrade;
 
 use crate::base::advertise::{HostPortError, connect_urls};
 use crate::base::closed::ClosedState;

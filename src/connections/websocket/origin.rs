@@ -31,7 +31,7 @@ impl Place {
 
 /// The rules of a listener.
 #[derive(Clone, Debug, Default)]
-pub struct Origins {
+pub(crate) struct Origins {
     same: bool,
     /// `None` allows all.
     allowed: Option<Vec<Place>>,
@@ -39,7 +39,7 @@ pub struct Origins {
 
 impl Origins {
     /// Builds the rules from validated options.
-    pub fn new(o: &WebsocketOptions) -> Origins {
+    pub(crate) fn new(o: &WebsocketOptions) -> Origins {
         let places = || o.allowed_origins.iter().filter_map(|origin| Place::of_url(origin).ok());
         let allowed = (!o.allowed_origins.is_empty()).then(|| places().collect());
         Origins { same: o.same_origin, allowed }
@@ -50,7 +50,12 @@ impl Origins {
     ///
     /// # Errors
     /// Returns the reason for the refusal.
-    pub fn check(&self, origin: Option<&str>, host: &str, secure: bool) -> Result<(), String> {
+    pub(crate) fn check(
+        &self,
+        origin: Option<&str>,
+        host: &str,
+        secure: bool,
+    ) -> Result<(), String> {
         let Some(origin) = origin.filter(|origin| !origin.is_empty()) else { return Ok(()) };
         if !self.same && self.allowed.is_none() {
             return Ok(());

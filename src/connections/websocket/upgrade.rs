@@ -38,7 +38,7 @@ pub enum Protocol {
 
 /// A request that is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub(crate) struct Refusal {
     /// Status code and phrase.
     pub status: &'static str,
     /// Why, for the log.
@@ -51,12 +51,12 @@ impl Refusal {
     }
 
     /// The request head exceeds the size limit.
-    pub fn too_large() -> Refusal {
+    pub(crate) fn too_large() -> Refusal {
         Refusal::new("431 Request Header Fields Too Large", "request too large")
     }
 
     /// Builds the HTTP response, after which the connection is closed.
-    pub fn response(&self) -> Vec<u8> {
+    pub(crate) fn response(&self) -> Vec<u8> {
         let phrase = self.status.split_once(' ').map_or("", |(_, phrase)| phrase);
         format!(
             "HTTP/1.1 {}\r\nContent-Type: text/plain; charset=utf-8\r\nSec-Websocket-Version: 13\r\n\
@@ -121,7 +121,7 @@ pub struct Upgrade {
 
 /// What a listener accepts.
 #[derive(Clone, Debug, Default)]
-pub struct Rules {
+pub(crate) struct Rules {
     /// The listener does TLS.
     secure: bool,
     origins: Origins,
@@ -142,7 +142,7 @@ pub(super) fn accept_key(key: &str) -> String {
 
 impl Rules {
     /// Builds the rules from validated options.
-    pub fn new(o: &Options) -> Rules {
+    pub(crate) fn new(o: &Options) -> Rules {
         let WebsocketOptions { jwt_cookie, user_cookie, pass_cookie, token_cookie, .. } =
             &o.websocket;
         let headers = o.websocket.headers.iter();
@@ -161,7 +161,7 @@ impl Rules {
     ///
     /// # Errors
     /// Returns the status and the reason if the request is refused.
-    pub fn validate(&self, head: &[u8]) -> Result<Upgrade, Refusal> {
+    pub(crate) fn validate(&self, head: &[u8]) -> Result<Upgrade, Refusal> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
         match request.parse(head) {

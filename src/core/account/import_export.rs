@@ -22,7 +22,7 @@ const SYSTEM_EXPORTS: [(&str, ResponseType, u64); 4] = [
 ];
 
 /// The default time to wait for a response.
-pub const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
+pub(crate) const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
 
 /// The rules for which accounts may import an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -21,7 +21,7 @@ const COUNT_STEP: usize = 4096;
 const SCAN_STEPS: usize = 8;
 
 /// Wakes a link. It must not block or use the account.
-pub type Wake = Arc<dyn Fn() + Send + Sync>;
+pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// A handle for one follower of an account's interest.
 #[derive(Debug, PartialEq, Eq)]

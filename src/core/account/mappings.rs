@@ -83,7 +83,7 @@ struct Added {
 /// The mappings that JetStream's domain adds to every account.
 /// They stay when the configured ones change.
 #[derive(Debug, Default)]
-pub struct DomainMappings {
+pub(super) struct DomainMappings {
     added: RwLock<Option<Added>>,
     /// `default_js_domain`: accounts whose requests go to another domain.
     defaults: BTreeMap<String, String>,
@@ -104,17 +104,17 @@ pub const DOMAIN_SUBJECTS: [(&str, &str); 9] = [
 
 impl DomainMappings {
     /// Creates empty domain mappings with the accounts' default domains.
-    pub fn new(defaults: BTreeMap<String, String>) -> DomainMappings {
+    pub(super) fn new(defaults: BTreeMap<String, String>) -> DomainMappings {
         DomainMappings { added: RwLock::default(), defaults }
     }
 
     /// Adds these to the mappings that are set from now on.
-    pub fn set(&self, system_account: String, to_system: Pairs, to_others: Pairs) {
+    pub(super) fn set(&self, system_account: String, to_system: Pairs, to_others: Pairs) {
         *self.added.write() = Some(Added { system_account, to_system, to_others });
     }
 
     /// The mappings of an account with those that are added; configured ones come first.
-    pub fn complete(&self, account: &str, mappings: Option<Mappings>) -> Option<Mappings> {
+    pub(super) fn complete(&self, account: &str, mappings: Option<Mappings>) -> Option<Mappings> {
         if let Some(domain) = self.defaults.get(account).filter(|domain| !domain.is_empty()) {
             return DOMAIN_SUBJECTS.iter().fold(mappings, |mappings, (suffix, inside)| {
                 Mappings::with(mappings.as_ref(), inside, &format!("$JS.{domain}.API.{suffix}"))

@@ -1,20 +1,20 @@
 //! Accounts: the routing domains. Each has its own subscriptions, limits and counters.
 
-pub mod expiry;
-pub mod gateway_replies;
-pub mod import_export;
+pub(crate) mod expiry;
+pub(crate) mod gateway_replies;
+pub(crate) mod import_export;
 pub(crate) mod imports;
-pub mod interest;
+pub(crate) mod interest;
 mod mappings;
-pub mod publish_window;
-pub mod rate_limits;
+pub(crate) mod publish_window;
+pub(crate) mod rate_limits;
 mod registry;
-pub mod remote_connections;
+pub(crate) mod remote_connections;
 mod reply_index;
-pub mod resolve_imports;
+pub(crate) mod resolve_imports;
 pub mod responses;
 mod stream_table;
-pub mod trust;
+pub(crate) mod trust;
 
 pub use import_export::{Definition, ServiceExport};
 pub use imports::{ServiceImport, StreamImport};

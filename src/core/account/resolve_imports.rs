@@ -83,7 +83,7 @@ pub trait Activations {
 }
 
 /// Without operators there are no activations.
-pub struct NoActivations;
+pub(crate) struct NoActivations;
 
 impl Activations for NoActivations {
     fn accept(&self, _: &Activated<'_>) -> bool {
@@ -93,7 +93,7 @@ impl Activations for NoActivations {
 
 /// The result of linking one account.
 #[derive(Default)]
-pub struct Linked {
+pub(crate) struct Linked {
     /// The imports that could not be made.
     pub unlinked: Vec<Unlinked>,
     /// Its stream imports changed, so shadow subscriptions must be renewed.

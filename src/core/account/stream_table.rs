@@ -24,16 +24,16 @@ impl<T> Default for StreamTable<T> {
 }
 
 impl<T> StreamTable<T> {
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.0.read().is_none()
     }
 
-    pub fn get(&self, name: &str) -> Option<Entry<T>> {
+    pub(super) fn get(&self, name: &str) -> Option<Entry<T>> {
         self.0.read().as_ref()?.by_name.get(name).cloned()
     }
 
     /// The value of the stream that stores this subject.
-    pub fn of_subject(&self, subject: &[u8]) -> Option<Arc<T>> {
+    pub(super) fn of_subject(&self, subject: &[u8]) -> Option<Arc<T>> {
         let streams = self.0.read();
         let streams = streams.as_ref()?;
         let mut found = None;
@@ -42,7 +42,7 @@ impl<T> StreamTable<T> {
     }
 
     /// Adds or replaces a stream.
-    pub fn insert(&self, name: &str, subjects: &Arc<[String]>, value: Arc<T>) {
+    pub(super) fn insert(&self, name: &str, subjects: &Arc<[String]>, value: Arc<T>) {
         let mut all = self.0.write();
         let empty = || Streams { by_name: HashMap::new(), by_subject: GenericSublist::new() };
         let streams = all.get_or_insert_with(|| Box::new(empty()));
@@ -54,7 +54,7 @@ impl<T> StreamTable<T> {
         streams.by_name.insert(name, (value, subjects.clone()));
     }
 
-    pub fn remove(&self, name: &str) {
+    pub(super) fn remove(&self, name: &str) {
         self.0.write().take_if(|streams| {
             streams.remove(name);
             streams.by_name.is_empty()

@@ -35,7 +35,7 @@ pub struct Grant {
 }
 
 /// Admits a connection, or refuses it with `None`.
-pub type CustomAuthenticator = Arc<dyn Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync>;
+pub(crate) type CustomAuthenticator = Arc<dyn Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync>;
 
 pub(super) fn decide(custom: &CustomAuthenticator, attempt: &Attempt<'_>) -> Decision {
     let request = LoginRequest {

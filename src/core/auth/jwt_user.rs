@@ -48,10 +48,10 @@ pub struct JwtUser {
 pub(crate) const SAME_CLAIMS: &str = "account expired, and its claims are the same";
 
 /// The result of fetching an unknown or expired account.
-pub type Fetched = Result<(), String>;
+pub(crate) type Fetched = Result<(), String>;
 
 /// Called when fetching an account has ended.
-pub type Done = Box<dyn FnOnce(Fetched) + Send>;
+pub(crate) type Done = Box<dyn FnOnce(Fetched) + Send>;
 
 /// Fetches the claims of accounts that are not loaded yet.
 pub trait AccountFetcher: Send + Sync {
@@ -60,7 +60,11 @@ pub trait AccountFetcher: Send + Sync {
 }
 
 /// Decides about an attempt in operator mode. `trusted_proxy` means that a trusted proxy vouches for the connection.
-pub fn decide(operators: &Operators, attempt: &mut Attempt<'_>, trusted_proxy: bool) -> Decision {
+pub(crate) fn decide(
+    operators: &Operators,
+    attempt: &mut Attempt<'_>,
+    trusted_proxy: bool,
+) -> Decision {
     match validate(operators, attempt, trusted_proxy) {
         Ok(decision) => decision,
         Err(denial) => Decision::Denied(denial),
@@ -265,7 +269,7 @@ pub(crate) fn clamp(limit: i64) -> i64 {
 
 /// Permissions of claims as those of a configuration; `None` if they say nothing.
 #[must_use]
-pub fn permissions(claimed: &Claimed) -> Option<Configured> {
+pub(crate) fn permissions(claimed: &Claimed) -> Option<Configured> {
     if claimed.is_empty() {
         return None;
     }

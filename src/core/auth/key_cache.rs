@@ -25,7 +25,7 @@ const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 const MAX_WAITING: usize = 4096;
 
 /// Called when a fetch has ended, successfully or not.
-pub type Waiter = Box<dyn FnOnce() + Send>;
+pub(crate) type Waiter = Box<dyn FnOnce() + Send>;
 
 /// The cached signing keys of one provider.
 pub struct KeyCache {

@@ -7,19 +7,19 @@
 //! The order in which ways to authenticate are tried is part of the protocol; see
 //! [`Authenticator::decide`].
 
-pub mod callout;
+pub(crate) mod callout;
 mod connect;
-pub mod custom;
+pub(crate) mod custom;
 pub mod delivery_filter;
-pub mod jwt_user;
-pub mod key_cache;
-pub mod login;
-pub mod oidc;
-pub mod operators;
-pub mod password;
+pub(crate) mod jwt_user;
+pub(crate) mod key_cache;
+pub(crate) mod login;
+pub(crate) mod oidc;
+pub(crate) mod operators;
+pub(crate) mod password;
 pub mod permission_cache;
 pub mod permissions;
-pub mod pool;
+pub(crate) mod pool;
 pub mod read_permissions;
 
 pub use connect::ConnectOptions;

@@ -54,7 +54,7 @@ fn cost(hash: &str) -> Option<u32> {
 }
 
 /// Compares a presented secret with the configured one.
-pub fn check(configured: &Secret, presented: &str) -> Check {
+pub(crate) fn check(configured: &Secret, presented: &str) -> Check {
     if is_bcrypt(configured.expose()) {
         Check::Slow(Hashed { hash: configured.clone(), presented: presented.into() })
     } else {

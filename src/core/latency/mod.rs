@@ -7,9 +7,9 @@
 //! Responses of internal clients are not measured, as in the reference.
 
 mod partial;
-pub mod sampling;
+pub(crate) mod sampling;
 
-pub use partial::{PartialLatencies, PartialLatency, Requests};
+pub(crate) use partial::{PartialLatencies, PartialLatency, Requests};
 
 use crate::base::format::{Time, nanos};
 use crate::core::account::{Account, ServiceExport};
@@ -135,7 +135,7 @@ enum Responder {
 
 /// What is published about one request. Times are in nanoseconds.
 #[derive(Clone, Debug, Serialize)]
-pub struct Measurement {
+pub(crate) struct Measurement {
     #[serde(rename = "type")]
     kind: &'static str,
     id: String,

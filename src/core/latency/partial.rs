@@ -114,11 +114,11 @@ enum Known {
 
 /// Halves that wait for the other one, by reply subject.
 #[derive(Default)]
-pub struct PartialLatencies(HashMap<Vec<u8>, (Instant, Known)>);
+pub(crate) struct PartialLatencies(HashMap<Vec<u8>, (Instant, Known)>);
 
 impl PartialLatencies {
     /// Adds this server's half. Returns the complete report if the other half has arrived.
-    pub fn ours(&mut self, report: Report, reply: Vec<u8>, now: Instant) -> Option<Report> {
+    pub(crate) fn ours(&mut self, report: Report, reply: Vec<u8>, now: Instant) -> Option<Report> {
         match self.0.remove(&reply) {
             Some((_, Known::Theirs(theirs))) => Some(merged(report, theirs)),
             _ => {
@@ -129,7 +129,11 @@ impl PartialLatencies {
     }
 
     /// Adds another server's half. Returns the complete report if this server's half is there.
-    pub fn theirs(&mut self, message: &[u8], now: Instant) -> Result<Option<Report>, String> {
+    pub(crate) fn theirs(
+        &mut self,
+        message: &[u8],
+        now: Instant,
+    ) -> Result<Option<Report>, String> {
         let last_seen: ReceivedLatency =
             serde_json::from_slice(message).map_err(|e| e.to_string())?;
         // Reference servers include the gateway routing prefix in the request id.
@@ -154,7 +158,7 @@ impl PartialLatencies {
     }
 
     /// Forgets those whose other half will not come any more.
-    pub fn expire(&mut self, now: Instant) {
+    pub(crate) fn expire(&mut self, now: Instant) {
         self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < TIMEOUT);
     }
 }

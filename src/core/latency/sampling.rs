@@ -5,7 +5,7 @@ use crate::core::message_trace::trigger::is_sampled;
 use std::collections::BTreeMap;
 
 /// Headers by name, as measurements show them.
-pub type HeaderMap = BTreeMap<String, Vec<String>>;
+pub(crate) type HeaderMap = BTreeMap<String, Vec<String>>;
 
 const UBER: &str = "Uber-Trace-Id";
 /// The prefix of the baggage headers that accompany [`UBER`].
@@ -20,7 +20,7 @@ const TRACE_STATE: &str = "Tracestate";
 
 /// Decides whether a request is measured, and returns the headers that triggered it. `percent` is 0 if only headers
 /// decide; `random` is below 100. As in the reference, one percent too many is sampled.
-pub fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMap> {
+pub(crate) fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMap> {
     if percent >= 100 || (percent > 0 && random <= u64::from(percent)) {
         return Some(HeaderMap::new());
     }

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 /// A trace of one server.
 #[derive(Clone, Debug, Serialize)]
-pub struct Message {
+pub(crate) struct Message {
     /// The reporting server.
     pub server: ServerInfo,
     /// The message.
@@ -22,7 +22,7 @@ pub struct Message {
 
 /// The message that is traced.
 #[derive(Clone, Debug, Serialize)]
-pub struct Request {
+pub(crate) struct Request {
     /// Its headers.
     #[serde(skip_serializing_if = "HeaderMap::is_empty")]
     pub header: HeaderMap,
@@ -33,7 +33,7 @@ pub struct Request {
 
 /// One thing that happened to a message.
 #[derive(Clone, Debug, Serialize)]
-pub struct Event {
+pub(crate) struct Event {
     #[serde(rename = "type")]
     kind: &'static str,
     ts: Time,
@@ -45,8 +45,7 @@ pub struct Event {
 /// What can happen to a message.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
-#[expect(missing_docs, reason = "fields are those of the protocol")]
-pub enum Detail {
+pub(crate) enum Detail {
     /// It arrived at this server.
     Ingress {
         kind: u8,
@@ -108,7 +107,7 @@ impl Detail {
 
 impl Event {
     /// Creates an event with the current time.
-    pub fn now(detail: Detail) -> Event {
+    pub(crate) fn now(detail: Detail) -> Event {
         Event { kind: detail.kind(), ts: Time::local(SystemTime::now()), detail }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 /// The state of a trace that waits for results from streams.
 #[derive(Default)]
-pub struct Storing(Mutex<State>);
+pub(crate) struct Storing(Mutex<State>);
 
 #[derive(Default)]
 struct State {

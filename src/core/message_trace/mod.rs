@@ -4,9 +4,9 @@
 //! happens to it; [`events`] defines the report. An untraced message costs one scan of its header names, and a
 //! message without headers nothing.
 
-pub mod events;
-pub mod jetstream;
-pub mod trigger;
+pub(crate) mod events;
+pub(crate) mod jetstream;
+pub(crate) mod trigger;
 
 use crate::base::config::text::quote;
 use crate::base::encoding::Encoding;
@@ -28,11 +28,11 @@ use std::sync::Arc;
 use trigger::Headers;
 
 /// The header that names the subject for a message's traces.
-pub const DESTINATION: &str = "Nats-Trace-Dest";
+pub(crate) const DESTINATION: &str = "Nats-Trace-Dest";
 /// The header that records a message's path from server to server.
-pub const HOP: &str = "Nats-Trace-Hop";
+pub(crate) const HOP: &str = "Nats-Trace-Hop";
 /// The value of the destination header that stops further tracing.
-pub const DISABLED: &str = "trace disabled";
+pub(crate) const DISABLED: &str = "trace disabled";
 
 /// An account's trace destination, for messages with an external trace header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -358,7 +358,7 @@ impl Trace {
 }
 
 /// Publishes a trace from a thread of this server.
-pub fn publish(publisher: &mut Publisher, tracer: Tracer) {
+pub(crate) fn publish(publisher: &mut Publisher, tracer: Tracer) {
     let Some(trace) = tracer.finish(publisher.server()) else { return };
     let subject = trace.destination.as_bytes();
     let message =

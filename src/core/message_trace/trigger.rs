@@ -9,7 +9,7 @@ const TRACE_PARENT: &[u8] = b"traceparent";
 
 /// The headers of a message that asks to be traced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Headers {
+pub(crate) struct Headers {
     map: HeaderMap,
     /// Only `traceparent` requests the trace, so the account's trace destination applies.
     pub external: bool,
@@ -29,7 +29,7 @@ fn next(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
 }
 
 /// Whether a `traceparent` value has the sampled flag.
-pub fn is_sampled(value: &[u8]) -> bool {
+pub(crate) fn is_sampled(value: &[u8]) -> bool {
     let mut parts = value.split(|b| *b == b'-');
     let flags = parts.nth(3).filter(|_| parts.next().is_none());
     let Some(&[high, low]) = flags else { return false };
@@ -42,7 +42,7 @@ pub fn is_sampled(value: &[u8]) -> bool {
 }
 
 /// Whether a header block may request a trace. A cheap check with false positives.
-pub fn may_request(header: &[u8]) -> bool {
+pub(crate) fn may_request(header: &[u8]) -> bool {
     let Some(mut block) = header.strip_prefix(VERSION_LINE) else { return false };
     while let Some(colon) = memchr::memchr(b':', block) {
         let key = block.get(..colon).unwrap_or_default();
@@ -58,7 +58,7 @@ pub fn may_request(header: &[u8]) -> bool {
 
 impl Headers {
     /// The headers of a message, if they ask for a trace.
-    pub fn parse(header: &[u8]) -> Option<Headers> {
+    pub(crate) fn parse(header: &[u8]) -> Option<Headers> {
         let mut block = header.strip_prefix(VERSION_LINE)?;
         let mut map = HeaderMap::new();
         let (mut requested, mut external) = (false, false);
@@ -82,18 +82,18 @@ impl Headers {
     }
 
     /// The first value of a header.
-    pub fn first(&self, key: &str) -> Option<&str> {
+    pub(crate) fn first(&self, key: &str) -> Option<&str> {
         self.map.get(key)?.first().map(String::as_str)
     }
 
     /// Whether `Nats-Trace-Only` is set, so that the message is not delivered.
-    pub fn asks_for_trace_only(&self) -> bool {
+    pub(crate) fn asks_for_trace_only(&self) -> bool {
         let value = self.first("Nats-Trace-Only").unwrap_or_default().to_lowercase();
         matches!(value.as_str(), "1" | "true" | "on")
     }
 
     /// Returns all headers.
-    pub fn into_map(self) -> HeaderMap {
+    pub(crate) fn into_map(self) -> HeaderMap {
         self.map
     }
 }

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 /// For each local account that has had a leafnode connection to a hub, its name on the hub.
-pub type HubAccounts = Arc<Mutex<BTreeMap<String, String>>>;
+pub(crate) type HubAccounts = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// The details of a link that monitoring shows.
 pub struct Shown {

@@ -5,13 +5,13 @@ mod client;
 mod client_info;
 mod closed;
 pub mod compression;
-pub mod filter;
-pub mod link;
+pub(crate) mod filter;
+pub(crate) mod link;
 mod link_limits;
 mod link_log;
 mod links;
-pub mod mqtt;
-pub mod token;
+pub(crate) mod mqtt;
+pub(crate) mod token;
 
 pub use client::{ClientShared, Details, Traits};
 pub use client_info::ClientInfo;

@@ -33,26 +33,26 @@ pub trait MqttReceiver: Any + Send + Sync {
 }
 
 /// The header with the QoS and the flags of a PUBLISH.
-pub const PUBLISH: &[u8] = b"Nmqtt-Pub";
+pub(crate) const PUBLISH: &[u8] = b"Nmqtt-Pub";
 
 /// The beginning of every message that a server has made of a PUBLISH.
-pub const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
+pub(crate) const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
 
 /// Before the subject of a message in the stream `$MQTT_msgs`.
 pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
 
 /// Before the client id in the subject of a QoS 2 message that is staged until its PUBREL.
-pub const STAGED_PREFIX: &str = "$MQTT.qos2.in.";
+pub(crate) const STAGED_PREFIX: &str = "$MQTT.qos2.in.";
 
 /// Before the hash of the client id in the subject of a PUBREL that is stored until its PUBCOMP.
-pub const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
+pub(crate) const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
 
 /// The header of a staged message or a stored PUBREL that names the JetStream domain of its session, if that has one.
-pub const DOMAIN: &[u8] = b"Nmqtt-Domain";
+pub(crate) const DOMAIN: &[u8] = b"Nmqtt-Domain";
 
 /// How a client has published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Published {
+pub(crate) struct Published {
     /// The QoS that it was published with.
     pub qos: QoS,
     /// It was published to be retained.
@@ -61,7 +61,7 @@ pub struct Published {
 
 /// How a message was published, if it comes from a client of MQTT.
 #[inline]
-pub fn published(header: &[u8]) -> Option<Published> {
+pub(crate) fn published(header: &[u8]) -> Option<Published> {
     let value = match header.strip_prefix(START) {
         Some(value) => value,
         None if header.is_empty() => return None,

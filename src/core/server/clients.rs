@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The error for a connection whose account has more connections than it may have.
-pub const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
+pub(crate) const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
 
 /// Connections copied from the registry while it is locked once.
 const CLIENTS_AT_A_TIME: usize = 1024;

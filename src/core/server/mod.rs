@@ -11,11 +11,11 @@ mod notice;
 mod settings;
 mod stats;
 
-pub use clients::TOO_MANY_CONNECTIONS;
-pub use lifetime::Lifetime;
-pub use notice::{Notice, Notices};
-pub use settings::Settings;
-pub use stats::{KindCounters, Stats};
+pub(crate) use clients::TOO_MANY_CONNECTIONS;
+pub(crate) use lifetime::Lifetime;
+pub(crate) use notice::{Notice, Notices};
+pub(crate) use settings::Settings;
+pub(crate) use stats::{KindCounters, Stats};
 
 use crate::base::advertise::{HostPortError, parse_host_port};
 use crate::base::config::options::Options;

@@ -15,14 +15,14 @@ type Stamp = Option<(u64, u64, u64, i64, i64)>;
 
 /// Watches the files of the `tls {}` blocks of all ports and remotes.
 #[derive(Debug, Default)]
-pub struct CertificateFiles {
+pub(crate) struct CertificateFiles {
     seen: Vec<Stamp>,
 }
 
 impl CertificateFiles {
     /// Loads new certificates, keys and CAs if the files have changed since the last call. Unusable files are
     /// logged once, and the old certificates stay in use.
-    pub fn follow(&mut self, server: &Arc<Server>) {
+    pub(crate) fn follow(&mut self, server: &Arc<Server>) {
         let now: Vec<Stamp> = blocks(&server.core().options()).flat_map(files).map(stamp).collect();
         if now == self.seen {
             return;

@@ -6,7 +6,6 @@ use jetstream::text::friendly_bytes;
 
 /// A change that a running server can apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is named as its option")]
 pub enum Change {
     ClientAdvertise,
     Trace,

@@ -13,8 +13,8 @@
 //!   server started with `-n` or `-tls` refuses every reload.
 //! * A log file that cannot be opened is an error of the reload; the reference exits.
 
-pub mod certificates;
-pub mod change;
+pub(crate) mod certificates;
+pub(crate) mod change;
 pub mod compare;
 
 use crate::base::config::cli;

@@ -6,9 +6,9 @@
 //!
 //! The connection is paused until the response arrives or the authentication timeout passes.
 
-pub mod request;
-pub mod response;
-pub mod thread;
+pub(crate) mod request;
+pub(crate) mod response;
+pub(crate) mod thread;
 
 /// The header with the server's xkey, for which the service may encrypt its response.
-pub const XKEY_HEADER: &str = "Nats-Server-Xkey";
+pub(crate) const XKEY_HEADER: &str = "Nats-Server-Xkey";

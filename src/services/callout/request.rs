@@ -18,7 +18,7 @@ use x509_parser::prelude::FromDer;
 /// Builds the request for a connection. `subject` is the expected issuer of the response, `user_key` the key
 /// generated for the user, and `expires` is in seconds since the epoch.
 #[must_use]
-pub fn build(
+pub(crate) fn build(
     server: &ServerCore,
     client: &ClientShared,
     presented: &Presented,

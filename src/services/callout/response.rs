@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// What a response must match: its signer, the user and the server.
-pub struct Expectation<'a> {
+pub(crate) struct Expectation<'a> {
     /// The account in which the service was asked.
     pub account: &'a str,
     /// The key under which the user is to be known.
@@ -35,7 +35,7 @@ pub struct Expectation<'a> {
 
 /// How a client connected, which its user's claims may restrict.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrival {
+pub(crate) struct Arrival {
     /// What kind of connection it is.
     pub kind: ConnectionType,
     /// The client's address.
@@ -47,7 +47,7 @@ pub struct Arrival {
 }
 
 /// Who may answer.
-pub enum Authority<'a> {
+pub(crate) enum Authority<'a> {
     /// This key signs the user.
     Issuer(&'a str),
     /// The account, which may put users into these others.
@@ -56,7 +56,7 @@ pub enum Authority<'a> {
 
 /// Why a connection is refused: the state in which it is closed, and the reason for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub(crate) struct Refusal {
     /// The state.
     pub state: ClosedState,
     /// The reason.
@@ -77,7 +77,7 @@ impl Refusal {
 }
 
 /// A response that has passed the checks that do not need the target account.
-pub struct ValidatedResponse {
+pub(crate) struct ValidatedResponse {
     /// The user.
     pub claims: UserClaims,
     /// The name of the target account.
@@ -85,13 +85,13 @@ pub struct ValidatedResponse {
 }
 
 /// Opens a sealed answer.
-pub type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
+pub(crate) type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
 /// Checks a reply. `open` is there if the request was sealed.
 ///
 /// # Errors
 /// Returns the reason if the connection is refused.
-pub fn validate(
+pub(crate) fn validate(
     body: &[u8],
     open: Option<Open<'_>>,
     expected: &Expectation<'_>,
@@ -239,7 +239,7 @@ fn placement(claims: &UserClaims, expected: &Expectation<'_>) -> Result<String, 
 
 /// The refusal for a target account that does not exist.
 #[must_use]
-pub fn no_account(placement: &str, account: &str, error: &str) -> Refusal {
+pub(crate) fn no_account(placement: &str, account: &str, error: &str) -> Refusal {
     let (placement, account) = (quote(placement), quote(account));
     Refusal::because(format!(
         "no valid account {placement} for auth callout response on account {account}: {error}"
@@ -250,7 +250,7 @@ pub fn no_account(placement: &str, account: &str, error: &str) -> Refusal {
 ///
 /// # Errors
 /// Returns the reason if the connection is refused.
-pub fn place(
+pub(crate) fn place(
     mut claims: UserClaims,
     account: Arc<Account>,
     arrival: &Arrival,

@@ -30,7 +30,7 @@ const SEAL_VERSION: &[u8] = b"xkv1";
 const SEAL_HEAD_BYTES: usize = SEAL_VERSION.len() + 24;
 
 /// An order for the callout thread.
-pub enum Command {
+pub(crate) enum Command {
     /// Send a request about a connection.
     Ask(Box<CalloutRequest>),
     /// The result of fetching the target account, for the request with that reply subject.
@@ -85,7 +85,7 @@ fn start(server: &Arc<ServerCore>) -> io::Result<Arc<CommandQueue<Command>>> {
 
 /// The handle to the callout thread, which the first login that needs it starts.
 #[derive(Default)]
-pub struct CalloutThread(Mutex<Option<Arc<CommandQueue<Command>>>>);
+pub(crate) struct CalloutThread(Mutex<Option<Arc<CommandQueue<Command>>>>);
 
 impl Callouts for CalloutThread {
     fn ask(&self, ask: CalloutRequest) -> bool {

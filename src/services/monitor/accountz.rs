@@ -22,7 +22,7 @@ const API: &str = "$JS.API.>";
 
 /// The details of an account. Empty fields are omitted.
 #[derive(Clone, Debug, Serialize)]
-pub struct AccountInfo {
+pub(crate) struct AccountInfo {
     account_name: String,
     update_time: Time,
     #[serde(skip_serializing_if = "is_default")]
@@ -281,7 +281,7 @@ fn responses(account: &Account) -> BTreeMap<String, Import> {
 
 /// The document at `/accountz`.
 #[derive(Clone, Debug, Serialize)]
-pub struct Accountz {
+pub(crate) struct Accountz {
     server_id: String,
     now: Time,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -296,7 +296,7 @@ pub struct Accountz {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, String> {
+pub(crate) fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, String> {
     let mut document = Accountz {
         server_id: server.core().info().server_id.clone(),
         now: Time::utc(SystemTime::now()),
@@ -316,7 +316,7 @@ pub fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, String>
 }
 
 /// All about an account.
-pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
+pub(crate) fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
     let stats = account.subscription_stats();
     let definition = account.definition();
     let trust = account.trust().unwrap_or_default();

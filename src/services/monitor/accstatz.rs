@@ -11,14 +11,14 @@ use std::time::SystemTime;
 
 /// Messages and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct MessagesBytes {
+pub(crate) struct MessagesBytes {
     msgs: i64,
     bytes: i64,
 }
 
 /// Traffic in one direction, and how much of it was with other servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct DataStats {
+pub(crate) struct DataStats {
     pub(super) msgs: i64,
     pub(super) bytes: i64,
     gateways: MessagesBytes,
@@ -28,7 +28,7 @@ pub struct DataStats {
 
 /// An account's statistics.
 #[derive(Clone, Debug, Serialize)]
-pub struct AccountStat {
+pub(crate) struct AccountStat {
     pub(super) acc: String,
     pub(super) name: String,
     pub(super) conns: usize,
@@ -42,12 +42,12 @@ pub struct AccountStat {
 
 impl AccountStat {
     /// The account's name.
-    pub fn account(&self) -> &str {
+    pub(crate) fn account(&self) -> &str {
         &self.acc
     }
 
     /// The statistics of that account now.
-    pub fn of(account: &Account) -> AccountStat {
+    pub(crate) fn of(account: &Account) -> AccountStat {
         let load = |n: &AtomicI64| n.load(Ordering::Relaxed);
         let links = &account.link_traffic;
         let kinds = [&links.gateways, &links.routes, &links.leafnodes];
@@ -81,7 +81,7 @@ impl AccountStat {
 
 /// The document at `/accstatz`.
 #[derive(Clone, Debug, Serialize)]
-pub struct Accstatz {
+pub(crate) struct Accstatz {
     server_id: String,
     now: Time,
     pub(super) account_statz: Vec<AccountStat>,
@@ -89,7 +89,7 @@ pub struct Accstatz {
 
 impl Accstatz {
     /// The statistics of these accounts; those without connections are in it if `unused` is set.
-    pub fn of(server: &ServerCore, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
+    pub(crate) fn of(server: &ServerCore, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
         let used = accounts.iter().filter(|a| unused || a.is_used());
         Accstatz {
             server_id: server.info().server_id.clone(),
@@ -99,12 +99,12 @@ impl Accstatz {
     }
 
     /// Whether no account is in it.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.account_statz.is_empty()
     }
 }
 
 /// Takes the snapshot; accounts without connections are in it if `unused` is set.
-pub fn accstatz(server: &ServerServices, unused: bool) -> Accstatz {
+pub(crate) fn accstatz(server: &ServerServices, unused: bool) -> Accstatz {
     Accstatz::of(server.core(), server.core().accounts(), unused)
 }

@@ -10,7 +10,7 @@ use std::fs;
 
 /// The threads of the process, one paragraph each, in the place of the reference's goroutines:
 /// number, state, name, and what it waits for in the kernel where the system tells.
-pub fn stacks() -> Vec<u8> {
+pub(crate) fn stacks() -> Vec<u8> {
     let mut out = String::new();
     for Thread { id, name, state, wait } in threads() {
         let wait = if wait.is_empty() { wait } else { format!("\n\t{wait}") };
@@ -24,7 +24,7 @@ pub fn stacks() -> Vec<u8> {
 }
 
 /// A thread of the process.
-pub struct Thread {
+pub(crate) struct Thread {
     /// Its number.
     pub id: u64,
     /// Its name.
@@ -36,7 +36,7 @@ pub struct Thread {
 }
 
 /// The threads of the process by number; none where the system does not tell.
-pub fn threads() -> Vec<Thread> {
+pub(crate) fn threads() -> Vec<Thread> {
     let mut ids: Vec<u64> = fs::read_dir("/proc/self/task")
         .into_iter()
         .flatten()
@@ -135,7 +135,7 @@ struct SizeClass {
 }
 
 /// The command line, without secrets.
-pub fn arguments() -> Vec<String> {
+pub(crate) fn arguments() -> Vec<String> {
     let mut arguments: Vec<String> =
         std::env::args_os().map(|a| a.to_string_lossy().into_owned()).collect();
     redact_arguments(&mut arguments);
@@ -163,18 +163,18 @@ fn memory() -> MemoryStatistics {
 
 /// The variables as the system account's service shows them.
 #[derive(Clone, Debug, Serialize)]
-pub struct Expvarz {
+pub(crate) struct Expvarz {
     memstats: MemoryStatistics,
     cmdline: Vec<String>,
 }
 
 /// Takes the snapshot.
-pub fn expvarz() -> Expvarz {
+pub(crate) fn expvarz() -> Expvarz {
     Expvarz { memstats: memory(), cmdline: arguments() }
 }
 
 /// The document at `/debug/vars`, in its own layout: one line per variable.
-pub fn vars() -> Vec<u8> {
+pub(crate) fn vars() -> Vec<u8> {
     let (arguments, memory) = (arguments(), memory());
     // Plain structures in memory always serialise.
     let value = |json: serde_json::Result<Vec<u8>>| json.unwrap_or_default();

@@ -18,7 +18,7 @@ use serde::Serialize;
 use std::sync::Arc;
 
 /// Answers a request.
-pub fn respond(server: &Arc<ServerServices>, request: &Request) -> Response {
+pub(crate) fn respond(server: &Arc<ServerServices>, request: &Request) -> Response {
     let base_path = normalize_base_path(&server.core().options().http_base_path);
     let endpoint = match request.resolve(&base_path) {
         Resolution::Endpoint(endpoint) => endpoint,

@@ -5,15 +5,15 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The sampling interval of the counters.
-pub const INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 /// The number of samples kept: ten minutes.
 const KEPT: usize = 300;
 
 /// Messages and bytes received, messages and bytes delivered.
-pub type Counters = [i64; 4];
+pub(crate) type Counters = [i64; 4];
 
 /// Returns a counter's growth per second, to one decimal.
-pub fn per_second(before: i64, after: i64, passed: Duration) -> f64 {
+pub(crate) fn per_second(before: i64, after: i64, passed: Duration) -> f64 {
     // A counter that was reset has not grown.
     #[expect(clippy::cast_precision_loss, reason = "rates are shown with three digits")]
     let grown = after.saturating_sub(before).max(0) as f64;
@@ -21,7 +21,7 @@ pub fn per_second(before: i64, after: i64, passed: Duration) -> f64 {
 }
 
 /// Returns the growth per second of all four counters.
-pub fn rates(before: &Counters, after: &Counters, passed: Duration) -> [f64; 4] {
+pub(crate) fn rates(before: &Counters, after: &Counters, passed: Duration) -> [f64; 4] {
     std::array::from_fn(|i| per_second(before[i], after[i], passed))
 }
 

@@ -21,20 +21,20 @@ use crate::base::http::head::{Headers, head_len};
 use crate::base::http::query::Query;
 
 /// Largest head: the reference's 1 MiB and the slack its reader allows.
-pub const MAX_HEAD_BYTES: usize = (1 << 20) + 4096;
+pub(crate) const MAX_HEAD_BYTES: usize = (1 << 20) + 4096;
 
 /// Most headers of one request.
-pub const MAX_HEADERS: usize = 16 * 1024;
+pub(crate) const MAX_HEADERS: usize = 16 * 1024;
 
 /// Largest body skipped to keep a connection.
-pub const MAX_SKIPPED_BODY_BYTES: u64 = 256 << 10;
+pub(crate) const MAX_SKIPPED_BODY_BYTES: u64 = 256 << 10;
 
 /// Longest a head may take: from accept for the first, from its first byte for later ones.
-pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the engine asks of its driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Event {
+pub(crate) enum Event {
     /// A request to answer.
     Request(Request),
     /// Invalid input: send these bytes, then close.
@@ -63,7 +63,7 @@ enum Step {
 }
 
 /// The state of one connection.
-pub struct HttpConnection {
+pub(crate) struct HttpConnection {
     inbox: Vec<u8>,
     /// How much of the inbox was searched for the end of the head.
     searched: usize,
@@ -74,7 +74,7 @@ pub struct HttpConnection {
 
 impl HttpConnection {
     /// A connection accepted at the given time.
-    pub fn new(accepted: Instant) -> Self {
+    pub(crate) fn new(accepted: Instant) -> Self {
         HttpConnection {
             inbox: Vec::new(),
             searched: 0,
@@ -85,7 +85,7 @@ impl HttpConnection {
     }
 
     /// Takes what was read from the peer.
-    pub fn receive(&mut self, bytes: &[u8], now: Instant) {
+    pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) {
         if matches!(self.phase, Phase::Ended) || bytes.is_empty() {
             return;
         }
@@ -96,7 +96,7 @@ impl HttpConnection {
     }
 
     /// When to give up on the peer; None while there is nothing to wait for.
-    pub fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         match self.phase {
             Phase::Head => self.head_started.map(|started| started + HEAD_TIMEOUT),
             _ => None,
@@ -105,7 +105,7 @@ impl HttpConnection {
 
     /// The next thing to do, or None when more input is needed. `now` is when the head of a
     /// request already waiting in the inbox counts as begun.
-    pub fn next_event(&mut self, now: Instant) -> Option<Event> {
+    pub(crate) fn next_event(&mut self, now: Instant) -> Option<Event> {
         loop {
             let step = match std::mem::replace(&mut self.phase, Phase::Ended) {
                 Phase::Ended => return None,

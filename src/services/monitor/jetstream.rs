@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// JetStream's configuration.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Config {
+pub(crate) struct Config {
     max_memory: i64,
     max_storage: i64,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -39,7 +39,7 @@ fn is_zero(n: &i64) -> bool {
 
 /// JetStream's API counters.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct ApiStats {
+pub(crate) struct ApiStats {
     level: u32,
     total: u64,
     errors: u64,
@@ -47,7 +47,7 @@ pub struct ApiStats {
 
 /// JetStream's resource usage.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Stats {
+pub(crate) struct Stats {
     memory: u64,
     storage: u64,
     reserved_memory: u64,
@@ -59,7 +59,7 @@ pub struct Stats {
 
 /// `limits {}`, as far as they are set.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Limits {
+pub(crate) struct Limits {
     #[serde(skip_serializing_if = "is_zero")]
     max_request_batch: i64,
     #[serde(skip_serializing_if = "is_zero")]
@@ -83,7 +83,7 @@ fn nanos(d: std::time::Duration) -> i64 {
 }
 
 /// How JetStream is configured.
-pub fn config(server: &ServerCore, handle: &Handle) -> Config {
+pub(crate) fn config(server: &ServerCore, handle: &Handle) -> Config {
     let (settings, options) = (handle.settings(), server.options());
     let o = &options.jetstream;
     Config {
@@ -102,7 +102,7 @@ pub fn config(server: &ServerCore, handle: &Handle) -> Config {
 }
 
 /// Returns JetStream's resource usage; `accounts` is the number of enabled accounts.
-pub fn stats(handle: &Handle, accounts: usize, meta: Option<&MetaReport>) -> Stats {
+pub(crate) fn stats(handle: &Handle, accounts: usize, meta: Option<&MetaReport>) -> Stats {
     let usage = handle.usage();
     let positive = |n: i64| u64::try_from(n).unwrap_or(0);
     let (total, errors) = handle.api_counts();
@@ -118,7 +118,7 @@ pub fn stats(handle: &Handle, accounts: usize, meta: Option<&MetaReport>) -> Sta
 }
 
 /// The limits that are configured.
-pub fn limits(server: &ServerCore) -> Limits {
+pub(crate) fn limits(server: &ServerCore) -> Limits {
     let options = server.options();
     let l = &options.jetstream.limits;
     Limits {
@@ -135,7 +135,7 @@ pub fn limits(server: &ServerCore) -> Limits {
 
 /// The JetStream section of a document; empty if JetStream is not running.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct JetStream {
+pub(crate) struct JetStream {
     #[serde(skip_serializing_if = "Option::is_none")]
     config: Option<Config>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -148,7 +148,7 @@ pub struct JetStream {
 
 impl JetStream {
     /// Takes a snapshot.
-    pub fn of(server: &ServerServices) -> JetStream {
+    pub(crate) fn of(server: &ServerServices) -> JetStream {
         let Some(handle) = running(server) else { return JetStream::default() };
         let meta = handle.meta();
         JetStream {
@@ -161,7 +161,7 @@ impl JetStream {
 
     /// The form for `STATSZ`: without the store directory, and with the meta group's members only on its leader.
     #[must_use]
-    pub fn for_statsz(mut self) -> JetStream {
+    pub(crate) fn for_statsz(mut self) -> JetStream {
         self.meta = self.meta.map(MetaReport::for_statsz);
         if let Some(config) = &mut self.config {
             config.store_dir.clear();
@@ -171,11 +171,11 @@ impl JetStream {
 }
 
 /// JetStream if it runs.
-pub fn running(server: &ServerServices) -> Option<Arc<Handle>> {
+pub(crate) fn running(server: &ServerServices) -> Option<Arc<Handle>> {
     server.jetstream().filter(|handle| handle.is_enabled())
 }
 
 /// The bytes that can still be written to the file system of the store, if it tells.
-pub fn free_disk(handle: &Handle) -> Option<u64> {
+pub(crate) fn free_disk(handle: &Handle) -> Option<u64> {
     RealDisk.free_bytes(&handle.settings().store_dir)
 }

@@ -45,7 +45,7 @@ use serde_json::{Map, Value};
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-pub use families::Format;
+pub(crate) use families::Format;
 
 /// The maximum number of accounts shown, in name order.
 const MAX_ACCOUNTS: usize = 1000;
@@ -115,7 +115,11 @@ impl Figures {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn metrics(server: &ServerServices, query: &Query, format: Format) -> Result<Vec<u8>, String> {
+pub(crate) fn metrics(
+    server: &ServerServices,
+    query: &Query,
+    format: Format,
+) -> Result<Vec<u8>, String> {
     let connections = parameters::bool(query, "connections")?;
     let details = parameters::bool(query, "accounts")?;
     let consumers = parameters::bool(query, "consumers")?;

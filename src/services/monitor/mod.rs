@@ -18,29 +18,29 @@
 //! Invariant: nothing here holds a lock of the server for longer than a few microseconds at a time,
 //! whatever the number of connections, nor one that a message on its way needs.
 
-pub mod accountz;
-pub mod accstatz;
+pub(crate) mod accountz;
+pub(crate) mod accstatz;
 pub mod connz;
-pub mod debug;
-pub mod endpoints;
+pub(crate) mod debug;
+pub(crate) mod endpoints;
 pub mod healthz;
-pub mod history;
-pub mod http;
-pub mod jetstream;
+pub(crate) mod history;
+pub(crate) mod http;
+pub(crate) mod jetstream;
 pub mod jsz;
 pub mod links;
-pub mod metrics;
+pub(crate) mod metrics;
 pub mod parameters;
-pub mod queues;
-pub mod raftz;
-pub mod render_threads;
-pub mod request;
+pub(crate) mod queues;
+pub(crate) mod raftz;
+pub(crate) mod render_threads;
+pub(crate) mod request;
 pub mod response;
-pub mod root;
-pub mod service;
-pub mod statusz;
-pub mod subsz;
-pub mod usage;
+pub(crate) mod root;
+pub(crate) mod service;
+pub(crate) mod statusz;
+pub(crate) mod subsz;
+pub(crate) mod usage;
 pub mod varz;
 
 use std::collections::BTreeMap;

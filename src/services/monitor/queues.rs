@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// A queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Queue {
+pub(crate) struct Queue {
     pending: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     in_progress: Option<usize>,
@@ -21,7 +21,7 @@ const EMPTY: [&str; 3] = ["SendQ", "System recvQ Pings", "delayed API responses"
 
 /// The queues whose name contains `filter`, and of those the ones that are not empty, unless all
 /// are asked for. A request by message is in the queue of requests itself.
-pub fn queues(
+pub(crate) fn queues(
     server: &ServerServices,
     all: bool,
     filter: &str,

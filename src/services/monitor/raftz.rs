@@ -12,11 +12,11 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// The document: groups by account and name.
-pub type Raftz = BTreeMap<String, BTreeMap<String, Group>>;
+pub(crate) type Raftz = BTreeMap<String, BTreeMap<String, Group>>;
 
 /// This server's member of one group.
 #[derive(Debug, Serialize)]
-pub struct Group {
+pub(crate) struct Group {
     id: String,
     state: &'static str,
     size: u32,
@@ -65,7 +65,7 @@ struct Peer {
 }
 
 /// The role of a member as `/raftz` and the metrics name it.
-pub fn state_name(state: State) -> &'static str {
+pub(crate) fn state_name(state: State) -> &'static str {
     match state {
         State::Follower => "FOLLOWER",
         State::Candidate => "CANDIDATE",
@@ -118,7 +118,7 @@ impl From<GroupReport> for Group {
 
 /// The groups of an account, or the one named `group`. An empty account is the system account, which has the meta
 /// group. `None` where JetStream is not clustered or does not answer.
-pub fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
+pub(crate) fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
     let account = match account {
         "" => server.core().system_account()?.name.clone(),
         name => name.to_owned(),

@@ -16,7 +16,7 @@ const DOCUMENT_THREADS: usize = 2;
 const PROBES: [&str; 2] = ["/healthz", "/varz"];
 
 /// A reply, ready to be sent.
-pub struct RenderedResponse {
+pub(crate) struct RenderedResponse {
     /// The bytes.
     pub bytes: Vec<u8>,
     /// The connection is closed after it.
@@ -31,7 +31,7 @@ type Job = (Request, Done);
 /// The render threads. When this is dropped, they end after their current jobs.
 ///
 /// The queues are bounded because each connection has one request in progress at a time.
-pub struct RenderThreads {
+pub(crate) struct RenderThreads {
     probes: Sender<Job>,
     documents: Sender<Job>,
 }
@@ -41,7 +41,7 @@ impl RenderThreads {
     ///
     /// # Errors
     /// The system cannot create a thread.
-    pub fn start(server: &Arc<ServerServices>) -> io::Result<RenderThreads> {
+    pub(crate) fn start(server: &Arc<ServerServices>) -> io::Result<RenderThreads> {
         Ok(RenderThreads {
             probes: spawn_threads(server, "monitor-probes", 1)?,
             documents: spawn_threads(server, "monitor-docs", DOCUMENT_THREADS)?,
@@ -49,7 +49,7 @@ impl RenderThreads {
     }
 
     /// Queues a request for rendering; `done` is called on another thread.
-    pub fn respond(&self, request: Request, done: Done) {
+    pub(crate) fn respond(&self, request: Request, done: Done) {
         let is_probe = PROBES.iter().any(|path| request.path.ends_with(path));
         let queue = if is_probe { &self.probes } else { &self.documents };
         // The threads keep receiving as long as `self` exists.

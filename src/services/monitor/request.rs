@@ -1,6 +1,7 @@
 //! A monitoring request: method, path and query, and what its reply has to obey.
 
 use super::response::Response;
+use crate::base::config::text::clean_path;
 use crate::base::http::query::{Query, percent_decode};
 
 /// The methods that matter; any other is served like GET.
@@ -115,30 +116,12 @@ pub enum Resolution {
 }
 
 /// The base path option as it is used: `/` when empty, else with a leading slash and cleaned.
-pub fn normalize_base_path(path: &str) -> String {
-    if path.is_empty() {
-        return "/".to_owned();
-    }
-    clean(&format!("/{path}"))
-}
-
-/// Removes empty, `.` and `..` elements of a rooted path, and a trailing slash.
-fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => {
-                parts.pop();
-            }
-            part => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
+pub(crate) fn normalize_base_path(path: &str) -> String {
+    clean_path(&format!("/{path}"))
 }
 
 fn clean_keeping_slash(path: &str) -> String {
-    let mut cleaned = clean(path);
+    let mut cleaned = normalize_base_path(path);
     if path.ends_with('/') && cleaned != "/" {
         cleaned.push('/');
     }

@@ -27,7 +27,7 @@ const STYLE: &str = include_str!("status.css");
 const SCRIPT: &str = include_str!("status.js");
 
 /// The page. `base_path` is normalized: `/`, or a path without a slash at its end.
-pub fn page(base_path: &str) -> Vec<u8> {
+pub(crate) fn page(base_path: &str) -> Vec<u8> {
     // Relative to the page, so that it also works behind a proxy with a prefix of its own.
     let base = match base_path.rsplit('/').next() {
         None | Some("") => ".".to_owned(),

@@ -66,7 +66,7 @@ pub enum MonitorError {
 }
 
 /// A message to the monitoring thread.
-pub enum Message {
+pub(crate) enum Message {
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     Stepped(Token, Handshake, Refusal),
     /// The rendered response for a connection.
@@ -93,7 +93,9 @@ impl Port {
 ///
 /// # Errors
 /// See [`MonitorError`].
-pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
+pub(crate) fn start(
+    server: &Arc<ServerServices>,
+) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
     let options = server.core().options();
     let (http, https) = (options.http_port, options.https_port);
     match (http.is_set(), https.is_set()) {
@@ -180,7 +182,7 @@ impl Turns {
 }
 
 /// A connection to the monitoring port.
-pub struct Peer {
+pub(crate) struct Peer {
     address: SocketAddr,
     http: HttpConnection,
     phase: Phase,
@@ -300,7 +302,7 @@ impl Peer {
 }
 
 /// The monitoring port's part of the server.
-pub struct MonitorService {
+pub(crate) struct MonitorService {
     server: Arc<ServerServices>,
     /// Connections are encrypted.
     secure: bool,

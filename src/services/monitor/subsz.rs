@@ -15,7 +15,7 @@ use std::time::SystemTime;
 
 /// What is asked of `/subsz`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SubszOptions {
+pub(crate) struct SubszOptions {
     /// List the subscriptions.
     pub subscriptions: bool,
     /// Subscriptions to skip; negative for none.
@@ -33,7 +33,7 @@ impl SubszOptions {
     ///
     /// # Errors
     /// The text of the 400 answer.
-    pub fn from_query(query: &Query) -> Result<SubszOptions, String> {
+    pub(crate) fn from_query(query: &Query) -> Result<SubszOptions, String> {
         Ok(SubszOptions {
             subscriptions: parameters::bool(query, "subs")?,
             offset: parameters::int(query, "offset")?,
@@ -46,7 +46,7 @@ impl SubszOptions {
 
 /// A subscription with all fields.
 #[derive(Clone, Debug, Serialize)]
-pub struct SubDetail {
+pub(crate) struct SubDetail {
     #[serde(skip_serializing_if = "String::is_empty")]
     account: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -63,7 +63,7 @@ pub struct SubDetail {
 
 impl SubDetail {
     /// A subscription of the connection with that id.
-    pub fn new(subscription: &ShownSubscription<'_>, cid: u64) -> SubDetail {
+    pub(crate) fn new(subscription: &ShownSubscription<'_>, cid: u64) -> SubDetail {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         SubDetail {
             account: String::new(),
@@ -78,7 +78,7 @@ impl SubDetail {
     }
 
     /// Adds its account.
-    pub fn of_account(mut self, account: &str, tag: &str) -> SubDetail {
+    pub(crate) fn of_account(mut self, account: &str, tag: &str) -> SubDetail {
         self.account = account.to_owned();
         self.account_tag = tag.to_owned();
         self
@@ -87,7 +87,7 @@ impl SubDetail {
 
 /// The document at `/subsz`.
 #[derive(Clone, Debug, Serialize)]
-pub struct Subsz {
+pub(crate) struct Subsz {
     server_id: String,
     now: Time,
     #[serde(flatten)]
@@ -103,7 +103,7 @@ pub struct Subsz {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz, String> {
+pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz, String> {
     let test = options.test.as_bytes();
     if !test.is_empty() && !is_valid_publish_subject(test) {
         return Err(format!(

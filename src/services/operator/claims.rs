@@ -33,7 +33,11 @@ use std::time::Duration;
 ///
 /// # Errors
 /// Returns why the claims are invalid.
-pub fn verify(operators: &Operators, token: &str, now: i64) -> Result<AccountClaims, String> {
+pub(crate) fn verify(
+    operators: &Operators,
+    token: &str,
+    now: i64,
+) -> Result<AccountClaims, String> {
     let claims = decode_account(token).map_err(|e| e.to_string())?;
     if !operators.trusted.contains(&claims.base.issuer) || claims.validate(now).blocking(true) {
         return Err("account validation failed".to_owned());
@@ -43,7 +47,7 @@ pub fn verify(operators: &Operators, token: &str, now: i64) -> Result<AccountCla
 
 /// Whether a token has claims of that account which were valid until they expired.
 #[must_use]
-pub fn has_expired(operators: &Operators, account: &str, token: &str, now: i64) -> bool {
+pub(crate) fn has_expired(operators: &Operators, account: &str, token: &str, now: i64) -> bool {
     decode_account(token).is_ok_and(|AccountClaims { base, .. }| {
         base.subject == account
             && (1..=now).contains(&base.expires)
@@ -53,7 +57,7 @@ pub fn has_expired(operators: &Operators, account: &str, token: &str, now: i64) 
 
 /// Extracts the user-related part of the claims.
 #[must_use]
-pub fn trust(operators: &Operators, claims: &AccountClaims, token: &str) -> Trust {
+pub(crate) fn trust(operators: &Operators, claims: &AccountClaims, token: &str) -> Trust {
     let a = &claims.account;
     let mut signing_keys = a.signing_keys.clone();
     if !operators.strict.contains(&claims.base.issuer) {
@@ -79,7 +83,7 @@ pub fn trust(operators: &Operators, claims: &AccountClaims, token: &str) -> Trus
 
 /// The account's limits.
 #[must_use]
-pub fn limits(claims: &AccountClaims) -> AccountLimits {
+pub(crate) fn limits(claims: &AccountClaims) -> AccountLimits {
     let limits = &claims.account.limits;
     AccountLimits {
         max_subscriptions: clamp(limits.subs),
@@ -123,7 +127,7 @@ fn tier(claimed: &JetStreamLimits) -> AccountStorage {
 
 /// The account's trace destination, for messages with an external trace header.
 #[must_use]
-pub fn trace_destination(claims: &AccountClaims) -> AccountDestination {
+pub(crate) fn trace_destination(claims: &AccountClaims) -> AccountDestination {
     let Some(trace) = &claims.account.trace else { return AccountDestination::default() };
     if !is_valid_publish_subject(trace.destination.as_bytes()) {
         return AccountDestination::default();
@@ -134,7 +138,7 @@ pub fn trace_destination(claims: &AccountClaims) -> AccountDestination {
 
 /// The account's mappings; those that cannot be made are left out.
 #[must_use]
-pub fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings> {
+pub(crate) fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings> {
     let mut possible = Vec::new();
     for (source, destinations) in &claims.account.mappings {
         let destinations = destinations.iter().map(|d| MapDestination {
@@ -152,7 +156,7 @@ pub fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings> {
 
 /// The account's exports and imports.
 #[must_use]
-pub fn definition(claims: &AccountClaims, has_system_account: bool) -> Definition {
+pub(crate) fn definition(claims: &AccountClaims, has_system_account: bool) -> Definition {
     let mut definition = Definition::default();
     let mut services = SimpleSublist::new();
     for export in claims.account.exports.iter().filter(|e| e.share == Share::Service) {
@@ -255,7 +259,7 @@ fn service_import(import: &Import) -> Wanted<ServiceImport> {
 }
 
 /// Checks activations at a point in time.
-pub struct ActivationCheck<'a> {
+pub(crate) struct ActivationCheck<'a> {
     /// Seconds since the epoch.
     pub now: i64,
     /// The log for invalid activations.
@@ -313,7 +317,7 @@ impl ActivationCheck<'_> {
 
 /// When the first of the account's activations ends, in seconds since the epoch.
 #[must_use]
-pub fn next_activation_end(definition: &Definition, now: i64) -> Option<i64> {
+pub(crate) fn next_activation_end(definition: &Definition, now: i64) -> Option<i64> {
     let streams = definition.stream_imports.iter().map(|w| &w.token);
     let services = definition.service_imports.iter().map(|w| &w.token);
     let tokens = streams.chain(services).filter(|token| !token.is_empty());
@@ -322,7 +326,7 @@ pub fn next_activation_end(definition: &Definition, now: i64) -> Option<i64> {
 }
 
 /// The accounts whose claims are needed for those of an account.
-pub fn exporters(claims: &AccountClaims) -> impl Iterator<Item = &str> {
+pub(crate) fn exporters(claims: &AccountClaims) -> impl Iterator<Item = &str> {
     claims.account.imports.iter().map(|import: &import_export::Import| import.account.as_str())
 }
 

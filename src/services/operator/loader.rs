@@ -61,7 +61,7 @@ pub enum Command {
 }
 
 /// Applies claims to accounts.
-pub struct Applier<'a> {
+pub(crate) struct Applier<'a> {
     /// The accounts.
     pub accounts: &'a Accounts,
     /// The trusted operators.
@@ -76,7 +76,7 @@ pub struct Applier<'a> {
 
 impl Applier<'_> {
     /// Applies verified claims. Returns the accounts whose connections must be notified.
-    pub fn apply(
+    pub(crate) fn apply(
         &self,
         account: &Arc<Account>,
         claims: &AccountClaims,
@@ -122,7 +122,7 @@ impl Applier<'_> {
 ///
 /// # Errors
 /// Returns a message for the operator.
-pub fn prepare_system_account(
+pub(crate) fn prepare_system_account(
     applier: &Applier<'_>,
     resolver: &mut Resolver,
     single_operator: bool,
@@ -191,7 +191,7 @@ struct AccountLoader {
 ///
 /// # Errors
 /// The system cannot create a thread.
-pub fn start(
+pub(crate) fn start(
     server: &Arc<ServerServices>,
     operators: Operators,
     resolver: Resolver,

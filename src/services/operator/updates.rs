@@ -43,14 +43,14 @@ fn is_zero(n: &u16) -> bool {
 }
 
 /// The outcome of an update: the account, the response text and the result.
-pub type Outcome = (String, &'static str, Result<(), String>);
+pub(crate) type Outcome = (String, &'static str, Result<(), String>);
 
 /// Where claims of an account are sent.
-pub const SUBJECTS: [&str; 2] =
+pub(crate) const SUBJECTS: [&str; 2] =
     ["$SYS.ACCOUNT.*.CLAIMS.UPDATE", "$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE"];
 
 /// The account that such a subject names.
-pub fn named(subject: &[u8]) -> Option<String> {
+pub(crate) fn named(subject: &[u8]) -> Option<String> {
     let subject = String::from_utf8_lossy(subject);
     let legacy = subject.starts_with("$SYS.ACCOUNT.");
     subject.split('.').nth(if legacy { 2 } else { 3 }).map(str::to_owned)
@@ -62,7 +62,7 @@ pub(super) const FAILED: &str = "jwt update resulted in error";
 ///
 /// # Errors
 /// Returns the outcome to respond with.
-pub fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
+pub(crate) fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
     let refuse = |text, error: &str| Err((account.to_owned(), text, Err(error.to_owned())));
     if body.is_empty() {
         return refuse("jwt update error", "request body is empty");
@@ -78,7 +78,7 @@ pub fn check(account: &str, body: &[u8]) -> Result<String, Outcome> {
 }
 
 /// The outcome of an update on a server without operators, which trusts no claims.
-pub fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcome {
+pub(crate) fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcome {
     match check(account, body) {
         Err(outcome) => outcome,
         Ok(_) if server.account(account).is_none() => {
@@ -89,7 +89,7 @@ pub fn refused(server: &ServerCore, account: &str, body: &[u8]) -> Outcome {
 }
 
 /// Logs the outcome of an update.
-pub fn log(log: &Logger, (account, text, result): &Outcome) {
+pub(crate) fn log(log: &Logger, (account, text, result): &Outcome) {
     match result {
         Ok(()) if account.is_empty() => log.debugf(format_args!("{text}")),
         Ok(()) => log.debugf(format_args!("{text} - {account}")),
@@ -99,7 +99,7 @@ pub fn log(log: &Logger, (account, text, result): &Outcome) {
 }
 
 /// The reply as it is sent.
-pub fn encode(server: ServerInfo, (account, text, result): &Outcome) -> Vec<u8> {
+pub(crate) fn encode(server: ServerInfo, (account, text, result): &Outcome) -> Vec<u8> {
     let description = result.as_ref().err().map(|error| format!("{text} - {error}"));
     let error = description.as_deref();
     let error = error.map(|description| Failure { account, code: 500, description });

@@ -43,7 +43,7 @@ impl Message {
 }
 
 /// A profile under construction.
-pub struct ProfileBuilder {
+pub(super) struct ProfileBuilder {
     profile: Message,
     texts: HashMap<String, u64>,
     functions: HashMap<(u64, u64), u64>,
@@ -85,13 +85,13 @@ impl ProfileBuilder {
     }
 
     /// Adds a comment.
-    pub fn comment(&mut self, text: &str) {
+    pub(super) fn comment(&mut self, text: &str) {
         let at = self.index(text);
         self.profile.number(COMMENT, at);
     }
 
     /// Declares the type and unit of each value of a sample.
-    pub fn types(&mut self, types: &[(&str, &str)]) {
+    pub(super) fn types(&mut self, types: &[(&str, &str)]) {
         for (ty, unit) in types {
             let value_type = self.pair(ty, unit);
             self.profile.bytes(SAMPLE_TYPE, &value_type.0);
@@ -99,20 +99,20 @@ impl ProfileBuilder {
     }
 
     /// Sets the sampling period with its type and unit.
-    pub fn period(&mut self, ty: &str, unit: &str, period: u64) {
+    pub(super) fn period(&mut self, ty: &str, unit: &str, period: u64) {
         let value_type = self.pair(ty, unit);
         self.profile.bytes(PERIOD_TYPE, &value_type.0);
         self.profile.number(PERIOD, period);
     }
 
     /// Adds a sample with one value per type; `stack` lists names, innermost first.
-    pub fn sample(&mut self, stack: &[&str], values: &[u64]) {
+    pub(super) fn sample(&mut self, stack: &[&str], values: &[u64]) {
         let sample = sample(stack.iter().map(|name| self.named(name)), values);
         self.profile.bytes(SAMPLE, &sample.0);
     }
 
     /// Adds a sample whose stack is instruction addresses, labelled with the thread's name.
-    pub fn sample_of_thread(&mut self, thread: &str, stack: &[usize], values: &[u64]) {
+    pub(super) fn sample_of_thread(&mut self, thread: &str, stack: &[usize], values: &[u64]) {
         let mut sample = sample(stack.iter().map(|at| self.instruction(*at)), values);
         sample.bytes(3, &self.pair("thread", thread).0);
         self.profile.bytes(SAMPLE, &sample.0);
@@ -163,7 +163,7 @@ impl ProfileBuilder {
     }
 
     /// Returns the encoded profile, with its start time and duration.
-    pub fn finish(mut self, begun: SystemTime, taken: Duration) -> Vec<u8> {
+    pub(super) fn finish(mut self, begun: SystemTime, taken: Duration) -> Vec<u8> {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(0);
         self.profile
             .number(TIME_NANOS, nanos(begun.duration_since(UNIX_EPOCH).unwrap_or_default()));

@@ -5,9 +5,9 @@
 //! the profiles that are instant snapshots.
 
 mod builder;
-pub mod runtime_profiles;
+pub(crate) mod runtime_profiles;
 mod sampler;
-pub mod service;
+pub(crate) mod service;
 
 use builder::ProfileBuilder;
 use flate2::Compression;
@@ -17,7 +17,7 @@ use std::io::Write as _;
 use std::time::SystemTime;
 
 /// A profile that is being made. There is one at a time.
-pub struct CpuProfile {
+pub(crate) struct CpuProfile {
     sampler: Sampler,
     begun: SystemTime,
 }
@@ -27,7 +27,7 @@ impl CpuProfile {
     ///
     /// # Errors
     /// When another profile is being made, or the system does not let it take samples.
-    pub fn start() -> Result<CpuProfile, String> {
+    pub(crate) fn start() -> Result<CpuProfile, String> {
         Ok(CpuProfile { sampler: Sampler::start()?, begun: SystemTime::now() })
     }
 
@@ -35,7 +35,7 @@ impl CpuProfile {
     ///
     /// # Errors
     /// When it cannot be compressed.
-    pub fn finish(self) -> Result<Vec<u8>, String> {
+    pub(crate) fn finish(self) -> Result<Vec<u8>, String> {
         const NANOS: u64 = 1_000_000_000 / FREQUENCY.unsigned_abs();
         let samples = self.sampler.finish();
         let taken = self.begun.elapsed().unwrap_or_default();

@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime};
 
 /// A profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Named {
+pub(crate) enum Named {
     /// What was allocated.
     Allocs,
     /// Waiting.
@@ -35,7 +35,7 @@ pub enum Named {
 
 impl Named {
     /// All of them, in the order of their names.
-    pub const ALL: [Named; 6] = [
+    pub(crate) const ALL: [Named; 6] = [
         Named::Allocs,
         Named::Block,
         Named::Goroutine,
@@ -45,12 +45,12 @@ impl Named {
     ];
 
     /// The profile of that name.
-    pub fn parse(name: &str) -> Option<Named> {
+    pub(crate) fn parse(name: &str) -> Option<Named> {
         Named::ALL.into_iter().find(|profile| profile.name() == name)
     }
 
     /// Its name.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Named::Allocs => "allocs",
             Named::Block => "block",
@@ -62,7 +62,7 @@ impl Named {
     }
 
     /// Its description.
-    pub fn description(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Named::Allocs => {
                 "the same as heap: what was allocated over time is not counted by this server"
@@ -81,7 +81,7 @@ impl Named {
     ///
     /// # Errors
     /// When it cannot be encoded.
-    pub fn make(self, debug: i64) -> Result<Vec<u8>, String> {
+    pub(crate) fn make(self, debug: i64) -> Result<Vec<u8>, String> {
         if debug > 0 { Ok(self.text()) } else { compressed(&self.profile()) }
     }
 

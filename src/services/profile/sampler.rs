@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Samples a second of processor time.
-pub const FREQUENCY: i64 = 100;
+pub(super) const FREQUENCY: i64 = 100;
 /// The maximum number of frames of a sample; outer frames beyond that are dropped.
 const MAX_FRAMES: usize = 128;
 /// Words of a record: a quarter of an hour of processor time with stacks of 45 frames.
@@ -41,11 +41,11 @@ struct Record {
 }
 
 /// The number of samples of each stack.
-pub type Samples = BTreeMap<Stack, u64>;
+pub(super) type Samples = BTreeMap<Stack, u64>;
 
 /// A thread and its frames, innermost first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stack {
+pub(super) struct Stack {
     /// Its id.
     pub thread: i32,
     /// Addresses of the instructions that come next.
@@ -53,14 +53,14 @@ pub struct Stack {
 }
 
 /// Takes samples until it is dropped. There is one at a time.
-pub struct Sampler(());
+pub(super) struct Sampler(());
 
 impl Sampler {
     /// Begins. The thread that calls this is left out.
     ///
     /// # Errors
     /// When there is one already, or the system refuses.
-    pub fn start() -> Result<Sampler, String> {
+    pub(super) fn start() -> Result<Sampler, String> {
         let own_thread = platform::thread_id().ok_or("cpu profiling needs Linux")?;
         let zeroes = ManuallyDrop::new(vec![0_usize; RECORD_WORDS]);
         let start = zeroes.as_ptr().cast_mut().cast::<AtomicUsize>();
@@ -84,7 +84,7 @@ impl Sampler {
     }
 
     /// Stops sampling and returns the samples.
-    pub fn finish(self) -> Samples {
+    pub(super) fn finish(self) -> Samples {
         // Skip `Drop`: another sampler may start as soon as the record is taken, and must not be stopped.
         let record = ManuallyDrop::new(self).take();
         record.map(|record| record.samples()).unwrap_or_default()

@@ -47,7 +47,7 @@ fn index() -> Response {
 }
 
 /// A profiling port that is being served.
-pub struct Port {
+pub(crate) struct Port {
     /// Where it listens.
     pub address: SocketAddr,
     closing: Arc<AtomicBool>,
@@ -55,7 +55,7 @@ pub struct Port {
 
 impl Port {
     /// Closes the port. Profiles that are being made end early.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.closing.store(true, Ordering::Relaxed);
         // Wakes the thread that accepts; if that fails, so does accepting.
         let _ = TcpStream::connect_timeout(&self.address, PEER_TIMEOUT);
@@ -66,7 +66,7 @@ impl Port {
 ///
 /// # Errors
 /// The text of the failure.
-pub fn start(server: &Arc<ServerCore>) -> Result<Option<(Port, JoinHandle<()>)>, String> {
+pub(crate) fn start(server: &Arc<ServerCore>) -> Result<Option<(Port, JoinHandle<()>)>, String> {
     let options = server.options();
     if !options.prof_port.is_set() {
         return Ok(None);

@@ -19,38 +19,38 @@ const DISCONNECT: &str = "io.nats.server.advisory.v1.client_disconnect";
 const CONNECTIONS: &str = "io.nats.server.advisory.v1.account_connections";
 
 /// The subject of an account's client connect events.
-pub fn connect_subject(account: &str) -> String {
+pub(crate) fn connect_subject(account: &str) -> String {
     format!("$SYS.ACCOUNT.{account}.CONNECT")
 }
 
 /// The subject of an account's client disconnect events.
-pub fn disconnect_subject(account: &str) -> String {
+pub(crate) fn disconnect_subject(account: &str) -> String {
     format!("$SYS.ACCOUNT.{account}.DISCONNECT")
 }
 
 /// The subject of an account's leafnode connect events.
-pub fn leafnode_subject(account: &str) -> String {
+pub(crate) fn leafnode_subject(account: &str) -> String {
     format!("$SYS.ACCOUNT.{account}.LEAFNODE.CONNECT")
 }
 
 /// The subject of authentication error events.
-pub fn auth_error_subject(server_id: &str) -> String {
+pub(crate) fn auth_error_subject(server_id: &str) -> String {
     format!("$SYS.SERVER.{server_id}.CLIENT.AUTH.ERR")
 }
 
 /// The subjects of an account's connection count events, in the order of publication.
-pub fn connections_subjects(account: &str) -> [String; 2] {
+pub(crate) fn connections_subjects(account: &str) -> [String; 2] {
     [format!("$SYS.SERVER.ACCOUNT.{account}.CONNS"), format!("$SYS.ACCOUNT.{account}.SERVER.CONNS")]
 }
 
 /// The subject of a server's own events: `STATSZ`, `SHUTDOWN`, `LAMEDUCK`.
-pub fn server_subject(server_id: &str, what: &str) -> String {
+pub(crate) fn server_subject(server_id: &str, what: &str) -> String {
     format!("$SYS.SERVER.{server_id}.{what}")
 }
 
 /// Messages and bytes of a connection.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Data {
+pub(crate) struct Data {
     /// Messages.
     pub msgs: i64,
     /// Bytes.
@@ -59,7 +59,7 @@ pub struct Data {
 
 /// A connection that has ended.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub(crate) struct Ended {
     pub(super) client: ClientInfo,
     sent: Data,
     received: Data,
@@ -69,7 +69,7 @@ pub struct Ended {
 
 impl Ended {
     /// A connection that ends at that time.
-    pub fn now(
+    pub(crate) fn now(
         client: &ClientShared,
         account: &Account,
         reason: ClosedState,
@@ -92,13 +92,13 @@ impl Ended {
 impl Ended {
     /// Replaces the reason with a free text.
     #[must_use]
-    pub fn because(self, reason: &str) -> Ended {
+    pub(crate) fn because(self, reason: &str) -> Ended {
         Ended { reason: Cow::Owned(reason.to_owned()), ..self }
     }
 }
 
 /// The subject of authentication error events inside an account.
-pub const ACCOUNT_AUTH_ERROR_SUBJECT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
+pub(crate) const ACCOUNT_AUTH_ERROR_SUBJECT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
 /// What all typed events begin with.
 #[derive(Clone, Debug, Serialize)]
@@ -112,7 +112,7 @@ struct Typed {
 
 /// A leafnode of an account that has connected.
 #[derive(Clone, Debug, Serialize)]
-pub struct LeafnodeEvent<'a> {
+pub(crate) struct LeafnodeEvent<'a> {
     /// The server.
     pub server: ServerInfo,
     /// The account.
@@ -121,7 +121,7 @@ pub struct LeafnodeEvent<'a> {
 
 /// A client that was let in.
 #[derive(Clone, Debug, Serialize)]
-pub struct ConnectEvent {
+pub(crate) struct ConnectEvent {
     #[serde(flatten)]
     typed: Typed,
     client: ClientInfo,
@@ -129,7 +129,7 @@ pub struct ConnectEvent {
 
 impl ConnectEvent {
     /// The event.
-    pub fn new(id: String, server: ServerInfo, client: ClientInfo) -> ConnectEvent {
+    pub(crate) fn new(id: String, server: ServerInfo, client: ClientInfo) -> ConnectEvent {
         let timestamp = Time::utc(SystemTime::now());
         ConnectEvent { typed: Typed { kind: CONNECT, id, timestamp, server }, client }
     }
@@ -137,7 +137,7 @@ impl ConnectEvent {
 
 /// A client that has gone, or was refused.
 #[derive(Clone, Debug, Serialize)]
-pub struct DisconnectEvent {
+pub(crate) struct DisconnectEvent {
     #[serde(flatten)]
     typed: Typed,
     client: ClientInfo,
@@ -148,12 +148,12 @@ pub struct DisconnectEvent {
 
 impl DisconnectEvent {
     /// The event of a connection that ended; its timestamp is in local time.
-    pub fn ended(id: String, server: ServerInfo, ended: Ended) -> DisconnectEvent {
+    pub(crate) fn ended(id: String, server: ServerInfo, ended: Ended) -> DisconnectEvent {
         DisconnectEvent::new(id, server, Time::local(ended.at), ended)
     }
 
     /// The event of a client that was refused.
-    pub fn refused(id: String, server: ServerInfo, ended: Ended) -> DisconnectEvent {
+    pub(crate) fn refused(id: String, server: ServerInfo, ended: Ended) -> DisconnectEvent {
         DisconnectEvent::new(id, server, Time::utc(ended.at), ended)
     }
 
@@ -166,7 +166,7 @@ impl DisconnectEvent {
 
 /// The connections of an account.
 #[derive(Clone, Debug, Serialize)]
-pub struct ConnectionsEvent {
+pub(crate) struct ConnectionsEvent {
     #[serde(flatten)]
     typed: Typed,
     #[serde(flatten)]
@@ -175,21 +175,21 @@ pub struct ConnectionsEvent {
 
 impl ConnectionsEvent {
     /// The event.
-    pub fn new(id: String, server: ServerInfo, stat: AccountStat) -> ConnectionsEvent {
+    pub(crate) fn new(id: String, server: ServerInfo, stat: AccountStat) -> ConnectionsEvent {
         let timestamp = Time::utc(SystemTime::now());
         ConnectionsEvent { typed: Typed { kind: CONNECTIONS, id, timestamp, server }, stat }
     }
 
     /// Replaces the `server` block, to publish the event again.
     #[must_use]
-    pub fn stamped(mut self, server: ServerInfo) -> ConnectionsEvent {
+    pub(crate) fn stamped(mut self, server: ServerInfo) -> ConnectionsEvent {
         self.typed.server = server;
         self
     }
 }
 
 /// All accounts that have connections, but the global one.
-pub fn accounts_in_use(server: &ServerCore) -> Vec<Arc<Account>> {
+pub(crate) fn accounts_in_use(server: &ServerCore) -> Vec<Arc<Account>> {
     let mut accounts = server.accounts();
     let global = server.global_account().id;
     accounts.retain(|account| account.id != global && account.is_used());

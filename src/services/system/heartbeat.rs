@@ -17,17 +17,17 @@ pub(super) struct Heartbeat {
 
 impl Heartbeat {
     /// For a server that starts now.
-    pub fn new(now: Instant) -> Heartbeat {
+    pub(super) fn new(now: Instant) -> Heartbeat {
         Heartbeat { next: now + INTERVAL }
     }
 
     /// When the next heartbeat is due.
-    pub fn next(&self) -> Instant {
+    pub(super) fn next(&self) -> Instant {
         self.next
     }
 
     /// Returns the accounts with connections if a heartbeat is due, and otherwise none.
-    pub fn due(&mut self, now: Instant, server: &ServerCore) -> Vec<Arc<Account>> {
+    pub(super) fn due(&mut self, now: Instant, server: &ServerCore) -> Vec<Arc<Account>> {
         if now < self.next {
             return Vec::new();
         }

@@ -16,14 +16,14 @@
 //! disconnect events, answers requests and announces its shutdown. It omits only what would make other servers
 //! think that it is back.
 
-pub mod events;
+pub(crate) mod events;
 mod heartbeat;
-pub mod ocsp;
+pub(crate) mod ocsp;
 mod outgoing;
 mod remote_servers;
-pub mod requests;
-pub mod services;
-pub mod stats;
+pub(crate) mod requests;
+pub(crate) mod services;
+pub(crate) mod stats;
 mod subscribers;
 mod thread;
 mod tracing;
@@ -52,7 +52,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant, SystemTime};
 
-pub use outgoing::PendingReply;
+pub(crate) use outgoing::PendingReply;
 
 /// The maximum number of events queued for the thread; more are dropped and counted. The thread drains them faster than
 /// connections can come and go, unless it is starved.

@@ -34,7 +34,7 @@ impl CertificateInfo {
 
 /// An event about the OCSP status of a client's certificates.
 #[derive(Clone, Debug, Serialize)]
-pub struct OcspEvent {
+pub(crate) struct OcspEvent {
     #[serde(rename = "type")]
     event: &'static str,
     id: String,
@@ -50,7 +50,7 @@ pub struct OcspEvent {
 
 impl OcspEvent {
     /// A client was refused.
-    pub fn rejected(kind: &'static str, peer: &Certificate, reason: &str) -> OcspEvent {
+    pub(crate) fn rejected(kind: &'static str, peer: &Certificate, reason: &str) -> OcspEvent {
         OcspEvent {
             event: REJECTED,
             id: String::new(),
@@ -64,7 +64,7 @@ impl OcspEvent {
     }
 
     /// A certificate in a client's chain failed the check.
-    pub fn invalid(peer: &Certificate, link: &Certificate, reason: &str) -> OcspEvent {
+    pub(crate) fn invalid(peer: &Certificate, link: &Certificate, reason: &str) -> OcspEvent {
         OcspEvent {
             event: INVALID,
             kind: None,
@@ -74,13 +74,13 @@ impl OcspEvent {
     }
 
     /// What its subject ends with.
-    pub fn subject(&self) -> &'static str {
+    pub(crate) fn subject(&self) -> &'static str {
         if self.link.is_some() { "OCSP.PEER.LINK.INVALID" } else { "OCSP.PEER.CONN.REJECT" }
     }
 
     /// Adds the event id and the `server` block.
     #[must_use]
-    pub fn stamped(mut self, id: String, server: ServerInfo) -> OcspEvent {
+    pub(crate) fn stamped(mut self, id: String, server: ServerInfo) -> OcspEvent {
         self.id = id;
         self.server = Some(server);
         self

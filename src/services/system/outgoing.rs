@@ -64,13 +64,13 @@ impl PendingReply {
 
 impl OutgoingRequests {
     /// Records a published request, and forgets those whose deadlines have passed.
-    pub fn add(&mut self, inbox: String, request: OutgoingRequest, now: Instant) {
+    pub(super) fn add(&mut self, inbox: String, request: OutgoingRequest, now: Instant) {
         self.0.retain(|_, earlier| now < earlier.deadline);
         self.0.insert(inbox.into_bytes(), request);
     }
 
     /// Passes a message on if it is the reply to one of the requests.
-    pub fn replied(&mut self, message: &Received<'_>) {
+    pub(super) fn replied(&mut self, message: &Received<'_>) {
         let Some(request) = self.0.remove(message.subject) else { return };
         let encoding = headers::get(message.header, b"Content-Encoding");
         let is_compressed = encoding.is_some_and(|name| name == b"snappy");

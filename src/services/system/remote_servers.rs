@@ -77,7 +77,7 @@ struct SubscriberQuery<'a> {
 
 impl RemoteServers {
     /// Creates the state with no known servers.
-    pub fn new(now: Instant) -> RemoteServers {
+    pub(super) fn new(now: Instant) -> RemoteServers {
         RemoteServers {
             servers: HashMap::new(),
             next_check: now + CHECK_INTERVAL,
@@ -99,7 +99,7 @@ impl RemoteServers {
     }
 
     /// The next deadline.
-    pub fn deadline(&self) -> Instant {
+    pub(super) fn deadline(&self) -> Instant {
         let counts = self.counts.iter().map(|count| count.deadline);
         counts.min().map_or(self.next_check, |at| at.min(self.next_check))
     }
@@ -128,14 +128,14 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's `STATSZ`.
-    pub fn reported_stats(&mut self, message: &Received<'_>) {
+    pub(super) fn reported_stats(&mut self, message: &Received<'_>) {
         if let Ok(told) = serde_json::from_slice::<Stamped>(message.body) {
             self.heard_of(&told.server.id);
         }
     }
 
     /// Handles another server's shutdown or lame duck event.
-    pub fn told_goodbye(&mut self, message: &Received<'_>) {
+    pub(super) fn told_goodbye(&mut self, message: &Received<'_>) {
         if let Ok(told) = serde_json::from_slice::<Named>(message.body) {
             self.forget_server(&told.id);
         }
@@ -150,7 +150,7 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's connection counts for an account.
-    pub fn reported_connections(&mut self, message: &Received<'_>) {
+    pub(super) fn reported_connections(&mut self, message: &Received<'_>) {
         let Ok(told) = serde_json::from_slice::<ReportedConnections>(message.body) else {
             let log = &self.server().core().log;
             return log.errorf(format_args!(
@@ -171,7 +171,7 @@ impl SystemThread<'_> {
     }
 
     /// The account has its first connection here: asks the others how many they have.
-    pub fn request_connections(&mut self, account: &str) {
+    pub(super) fn request_connections(&mut self, account: &str) {
         if account == GLOBAL_ACCOUNT || self.others.servers.is_empty() {
             return;
         }
@@ -183,7 +183,7 @@ impl SystemThread<'_> {
     }
 
     /// Responds with the number of subscribers on all servers; `found` is the local count.
-    pub fn count_everywhere(
+    pub(super) fn count_everywhere(
         &mut self,
         account: &Arc<Account>,
         (subject, queue): (&str, &str),
@@ -205,7 +205,7 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's response to a subscriber count request.
-    pub fn replied(&mut self, message: &Received<'_>) {
+    pub(super) fn replied(&mut self, message: &Received<'_>) {
         let counts = &mut self.others.counts;
         let is_it = |count: &Count| count.inbox.as_bytes() == message.subject;
         let Some(at) = counts.iter().position(is_it) else { return };
@@ -220,7 +220,7 @@ impl SystemThread<'_> {
     }
 
     /// Handles the responder's half of a latency measurement whose requestor is local.
-    pub fn reported_latency(&mut self, message: &Received<'_>) {
+    pub(super) fn reported_latency(&mut self, message: &Received<'_>) {
         match self.others.halves.theirs(message.body, Instant::now()) {
             Ok(Some(report)) => self.publish_latency(report),
             Ok(None) => {}
@@ -231,7 +231,7 @@ impl SystemThread<'_> {
     }
 
     /// Completes timed-out subscriber counts, and forgets silent servers.
-    pub fn look_after_others(&mut self, now: Instant) {
+    pub(super) fn look_after_others(&mut self, now: Instant) {
         let late = self.others.counts.extract_if(.., |count| count.deadline <= now);
         for count in late.collect::<Vec<_>>() {
             self.send(&count.reply, count.found.to_string().as_bytes());

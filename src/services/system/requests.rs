@@ -6,13 +6,13 @@ use parser::compat::json_read::{INT, Kind, Value};
 
 /// The options of a request that were given.
 #[derive(Clone, Debug, Default)]
-pub struct Options(Vec<(&'static str, Value)>);
+pub(crate) struct Options(Vec<(&'static str, Value)>);
 
 /// An option: its place in the reference's structures, and its type.
-pub type Field = (&'static str, Kind);
+pub(crate) type Field = (&'static str, Kind);
 
 /// A number without a sign.
-pub const UINT64: Kind = Kind::Integer("uint64", 0, i64::MAX);
+pub(crate) const UINT64: Kind = Kind::Integer("uint64", 0, i64::MAX);
 
 macro_rules! filter_fields {
     ($prefix:literal) => {
@@ -43,7 +43,7 @@ impl Options {
     ///
     /// # Errors
     /// The text of the reply.
-    pub fn decode(body: &[u8], name: &str, own: &[Field]) -> Result<Options, String> {
+    pub(crate) fn decode(body: &[u8], name: &str, own: &[Field]) -> Result<Options, String> {
         Options::decode_fields(body, name, &[own, &FILTER].concat())
     }
 
@@ -51,7 +51,7 @@ impl Options {
     ///
     /// # Errors
     /// The text of the reply.
-    pub fn decode_filter(body: &[u8]) -> Result<Options, String> {
+    pub(crate) fn decode_filter(body: &[u8]) -> Result<Options, String> {
         Options::decode_fields(body, "EventFilterOptions", &BARE_FILTER)
     }
 
@@ -59,7 +59,7 @@ impl Options {
     ///
     /// # Errors
     /// The text for the log.
-    pub fn decode_bare(body: &[u8], name: &str, own: &[Field]) -> Result<Options, String> {
+    pub(crate) fn decode_bare(body: &[u8], name: &str, own: &[Field]) -> Result<Options, String> {
         let mut options = Options::default();
         json_read::decode(body, name, own, &mut |at, value| options.set(own, at, value))
             .map_err(|e| e.to_string())?;
@@ -85,12 +85,12 @@ impl Options {
     }
 
     /// A switch; off unless given.
-    pub fn switch(&self, name: &str) -> bool {
+    pub(crate) fn switch(&self, name: &str) -> bool {
         matches!(self.get(name), Some(Value::Bool(true)))
     }
 
     /// A text; empty unless given.
-    pub fn text(&self, name: &str) -> String {
+    pub(crate) fn text(&self, name: &str) -> String {
         match self.get(name) {
             Some(Value::Text(text)) => text.clone(),
             _ => String::new(),
@@ -98,7 +98,7 @@ impl Options {
     }
 
     /// A number; zero unless given.
-    pub fn number(&self, name: &str) -> i64 {
+    pub(crate) fn number(&self, name: &str) -> i64 {
         match self.get(name) {
             Some(Value::Integer(number)) => *number,
             _ => 0,
@@ -106,7 +106,7 @@ impl Options {
     }
 
     /// A list of texts; empty unless given.
-    pub fn texts(&self, name: &str) -> &[String] {
+    pub(crate) fn texts(&self, name: &str) -> &[String] {
         match self.get(name) {
             Some(Value::Texts(texts)) => texts,
             _ => &[],
@@ -114,7 +114,7 @@ impl Options {
     }
 
     /// Whether the request is for that server.
-    pub fn concerns(&self, server: &ServerCore) -> bool {
+    pub(crate) fn concerns(&self, server: &ServerCore) -> bool {
         let (info, options) = (server.info(), server.options());
         let exact = self.switch("exact_match");
         let passes = |name: &str, own: &str| {
@@ -135,10 +135,10 @@ impl Options {
 }
 
 /// Options of `VARZ`. The reference has none, and ignores this one.
-pub const VARZ: [Field; 1] = [("status_page", Kind::Bool)];
+pub(crate) const VARZ: [Field; 1] = [("status_page", Kind::Bool)];
 
 /// Options of `CONNZ`.
-pub const CONNZ: [Field; 12] = [
+pub(crate) const CONNZ: [Field; 12] = [
     ("ConnzOptions.sort", Kind::Text),
     ("ConnzOptions.auth", Kind::Bool),
     ("ConnzOptions.subscriptions", Kind::Bool),
@@ -154,7 +154,7 @@ pub const CONNZ: [Field; 12] = [
 ];
 
 /// Options of `SUBSZ`.
-pub const SUBSZ: [Field; 5] = [
+pub(crate) const SUBSZ: [Field; 5] = [
     ("SubszOptions.offset", INT),
     ("SubszOptions.limit", INT),
     ("SubszOptions.subscriptions", Kind::Bool),
@@ -163,13 +163,13 @@ pub const SUBSZ: [Field; 5] = [
 ];
 
 /// Options of `ROUTEZ`.
-pub const ROUTEZ: [Field; 2] = [
+pub(crate) const ROUTEZ: [Field; 2] = [
     ("RoutezOptions.subscriptions", Kind::Bool),
     ("RoutezOptions.subscriptions_detail", Kind::Bool),
 ];
 
 /// Options of `GATEWAYZ`.
-pub const GATEWAYZ: [Field; 5] = [
+pub(crate) const GATEWAYZ: [Field; 5] = [
     ("GatewayzOptions.name", Kind::Text),
     ("GatewayzOptions.accounts", Kind::Bool),
     ("GatewayzOptions.account_name", Kind::Text),
@@ -178,14 +178,14 @@ pub const GATEWAYZ: [Field; 5] = [
 ];
 
 /// Options of `LEAFZ`.
-pub const LEAFZ: [Field; 2] =
+pub(crate) const LEAFZ: [Field; 2] =
     [("LeafzOptions.subscriptions", Kind::Bool), ("LeafzOptions.account", Kind::Text)];
 
 /// Options of `ACCOUNTZ`.
-pub const ACCOUNTZ: [Field; 1] = [("AccountzOptions.account", Kind::Text)];
+pub(crate) const ACCOUNTZ: [Field; 1] = [("AccountzOptions.account", Kind::Text)];
 
 /// Options of `JSZ`.
-pub const JSZ: [Field; 11] = [
+pub(crate) const JSZ: [Field; 11] = [
     ("JSzOptions.account", Kind::Text),
     ("JSzOptions.accounts", Kind::Bool),
     ("JSzOptions.streams", Kind::Bool),
@@ -200,7 +200,7 @@ pub const JSZ: [Field; 11] = [
 ];
 
 /// Options of `HEALTHZ`.
-pub const HEALTHZ: [Field; 8] = [
+pub(crate) const HEALTHZ: [Field; 8] = [
     ("HealthzOptions.js-enabled", Kind::Bool),
     ("HealthzOptions.js-enabled-only", Kind::Bool),
     ("HealthzOptions.js-server-only", Kind::Bool),
@@ -212,34 +212,35 @@ pub const HEALTHZ: [Field; 8] = [
 ];
 
 /// Options of `PROFILEZ`.
-pub const PROFILEZ: [Field; 3] = [
+pub(crate) const PROFILEZ: [Field; 3] = [
     ("ProfilezOptions.name", Kind::Text),
     ("ProfilezOptions.debug", INT),
     ("ProfilezOptions.duration", Kind::Integer("time.Duration", i64::MIN, i64::MAX)),
 ];
 
 /// Options of `IPQUEUESZ`.
-pub const IPQUEUESZ: [Field; 2] =
+pub(crate) const IPQUEUESZ: [Field; 2] =
     [("IpqueueszOptions.all", Kind::Bool), ("IpqueueszOptions.filter", Kind::Text)];
 
 /// Options of `RAFTZ`.
-pub const RAFTZ: [Field; 2] =
+pub(crate) const RAFTZ: [Field; 2] =
     [("RaftzOptions.account", Kind::Text), ("RaftzOptions.group", Kind::Text)];
 
 /// Options of an account's `STATZ`.
-pub const STATZ: [Field; 2] = [
+pub(crate) const STATZ: [Field; 2] = [
     ("AccountStatzOptions.accounts", Kind::Texts),
     ("AccountStatzOptions.include_unused", Kind::Bool),
 ];
 
 /// The connection that `KICK` and `LDM` are about.
-pub const CID: [Field; 1] = [("cid", UINT64)];
+pub(crate) const CID: [Field; 1] = [("cid", UINT64)];
 
 /// Options of `CONNS`.
-pub const CONNS: [Field; 1] = [("acc", Kind::Text)];
+pub(crate) const CONNS: [Field; 1] = [("acc", Kind::Text)];
 
 /// Options of `NSUBS`, with which servers ask each other for subscriber counts.
-pub const NSUBS: [Field; 3] = [("acc", Kind::Text), ("subject", Kind::Text), ("queue", Kind::Text)];
+pub(crate) const NSUBS: [Field; 3] =
+    [("acc", Kind::Text), ("subject", Kind::Text), ("queue", Kind::Text)];
 
 #[cfg(test)]
 mod tests {

@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 
 /// The message.
 #[derive(Clone, Debug, Serialize)]
-pub struct StatszMessage {
+pub(crate) struct StatszMessage {
     server: ServerInfo,
     statsz: Statsz,
 }
@@ -120,7 +120,7 @@ impl GatewayStat {
 
 impl StatszMessage {
     /// The statistics now.
-    pub fn of(server: &ServerServices, stamp: ServerInfo) -> StatszMessage {
+    pub(crate) fn of(server: &ServerServices, stamp: ServerInfo) -> StatszMessage {
         let stats = &server.core().stats;
         let used = server.monitor.usage.look(Instant::now());
         let (slow, stale) =
@@ -169,7 +169,7 @@ impl StatszMessage {
 
 /// When broadcasts are due.
 #[derive(Clone, Copy, Debug)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     interval: Duration,
     next: Instant,
     sent: Option<Instant>,
@@ -177,23 +177,23 @@ pub struct Schedule {
 
 impl Schedule {
     /// For a server that starts now.
-    pub fn new(now: Instant) -> Schedule {
+    pub(crate) fn new(now: Instant) -> Schedule {
         Schedule { interval: FIRST, next: now + FIRST, sent: None }
     }
 
     /// When the next broadcast is due.
-    pub fn next(&self) -> Instant {
+    pub(crate) fn next(&self) -> Instant {
         self.next
     }
 
     /// Schedules the next broadcast, doubling the interval up to its maximum.
-    pub fn beat(&mut self, now: Instant) {
+    pub(crate) fn beat(&mut self, now: Instant) {
         self.interval = (self.interval * 2).min(INTERVAL);
         self.next = now + self.interval;
     }
 
     /// Whether a broadcast may be sent now. If not, it is rescheduled for the earliest allowed time.
-    pub fn admits(&mut self, now: Instant) -> bool {
+    pub(crate) fn admits(&mut self, now: Instant) -> bool {
         let apart = LIMIT.min(self.interval);
         if let Some(sent) = self.sent {
             let since = now.saturating_duration_since(sent);
@@ -207,7 +207,7 @@ impl Schedule {
     }
 
     /// Lifts the rate limit for the next broadcast.
-    pub fn forget_last(&mut self) {
+    pub(crate) fn forget_last(&mut self) {
         self.sent = None;
     }
 }

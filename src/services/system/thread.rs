@@ -47,45 +47,45 @@ pub(super) struct SystemThread<'a> {
 
 impl SystemThread<'_> {
     /// The server.
-    pub fn server(&self) -> &Arc<ServerServices> {
+    pub(super) fn server(&self) -> &Arc<ServerServices> {
         self.server
     }
 
     /// The `server` block of the next message.
-    pub fn stamp(&mut self) -> ServerInfo {
+    pub(super) fn stamp(&mut self) -> ServerInfo {
         ServerInfo::stamp(self.context.server(), self.system.next_seq())
     }
 
     /// The id of the next event.
-    pub fn next_id(&mut self) -> String {
+    pub(super) fn next_id(&mut self) -> String {
         self.ids.next_id()
     }
 
     /// The system account as other threads see it.
-    pub fn system(&self) -> Arc<System> {
+    pub(super) fn system(&self) -> Arc<System> {
         self.system.clone()
     }
 
     /// A new reply subject that this thread is subscribed to.
-    pub fn new_inbox(&self) -> String {
+    pub(super) fn new_inbox(&self) -> String {
         let hash = node_hash(&self.server.core().info().server_name);
         format!("$SYS._INBOX.{hash}.{}", self.server.core().random_text(8))
     }
 
     /// Publishes a request in the system account.
-    pub fn ask(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
+    pub(super) fn ask(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
         tracing::sent(self.context.server(), subject, header, body);
         let message = Outgoing { subject, reply, header, body };
         self.context.publisher.publish(self.system.client(), &message);
     }
 
     /// Publishes in the system account.
-    pub fn send(&mut self, subject: &[u8], body: &[u8]) {
+    pub(super) fn send(&mut self, subject: &[u8], body: &[u8]) {
         self.send_with(subject, b"", body);
     }
 
     /// Publishes in the system account, with a header.
-    pub fn send_with(&mut self, subject: &[u8], header: &[u8], body: &[u8]) {
+    pub(super) fn send_with(&mut self, subject: &[u8], header: &[u8], body: &[u8]) {
         tracing::sent(self.context.server(), subject, header, body);
         let message = Outgoing { subject, header, body, ..Outgoing::default() };
         self.context.publisher.publish(self.system.client(), &message);
@@ -110,13 +110,13 @@ impl SystemThread<'_> {
     }
 
     /// Sends the statistics to that subject.
-    pub fn send_stats(&mut self, subject: &[u8]) {
+    pub(super) fn send_stats(&mut self, subject: &[u8]) {
         let body = services::stats_body(self);
         self.send(subject, &body);
     }
 
     /// Sends the statistics to all who listen, unless that was done just now.
-    pub fn broadcast_stats(&mut self) {
+    pub(super) fn broadcast_stats(&mut self) {
         if self.leaving || !self.schedule.admits(Instant::now()) {
             return;
         }
@@ -142,7 +142,7 @@ impl SystemThread<'_> {
     ///
     /// # Errors
     /// The system cannot create a thread.
-    pub fn profile(&mut self, message: &Received<'_>, duration: Duration) -> io::Result<()> {
+    pub(super) fn profile(&mut self, message: &Received<'_>, duration: Duration) -> io::Result<()> {
         let (reply, header) = (message.reply.to_vec(), message.header.to_vec());
         let system = self.system.clone();
         let make = move || match CpuProfile::start() {
@@ -161,7 +161,7 @@ impl SystemThread<'_> {
     }
 
     /// Publishes a measurement in the account of the service.
-    pub fn publish_latency(&mut self, report: Report) {
+    pub(super) fn publish_latency(&mut self, report: Report) {
         let (account, subject) = (report.account.clone(), report.subject.clone());
         let body = report.into_json(self.next_id());
         let origin = Origin { kind: Kind::Account, ..Origin::client(0, false) };

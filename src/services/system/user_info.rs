@@ -78,7 +78,7 @@ fn is_zero(n: &i64) -> bool {
 
 impl UserInfo {
     /// About the user of a connection.
-    pub fn of(server: &ServerCore, client: &ClientShared) -> UserInfo {
+    pub(super) fn of(server: &ServerCore, client: &ClientShared) -> UserInfo {
         let details = client.details();
         let token = details.token.unwrap_or_default();
         let left = token.expires.and_then(|at| at.duration_since(SystemTime::now()).ok());

@@ -17,11 +17,11 @@ pub(super) enum SmallMap<K, V> {
 }
 
 impl<K, V> SmallMap<K, V> {
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         matches!(self, SmallMap::Empty)
     }
 
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         match self {
             SmallMap::Empty => 0,
             SmallMap::One(..) => 1,
@@ -30,7 +30,7 @@ impl<K, V> SmallMap<K, V> {
     }
 
     /// The entries in the order of their keys.
-    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let (one, many) = match self {
             SmallMap::Empty => (None, None),
             SmallMap::One(key, value) => (Some((key, value)), None),
@@ -39,17 +39,17 @@ impl<K, V> SmallMap<K, V> {
         one.into_iter().chain(many.into_iter().flatten())
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &K> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &K> {
         self.iter().map(|(key, _)| key)
     }
 
-    pub fn values(&self) -> impl Iterator<Item = &V> {
+    pub(super) fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 }
 
 impl<K: Ord, V> SmallMap<K, V> {
-    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    pub(super) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
@@ -61,7 +61,7 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 
     /// The smallest key that is not below `start`.
-    pub fn first_key_from<Q: Ord + ?Sized>(&self, start: &Q) -> Option<&K>
+    pub(super) fn first_key_from<Q: Ord + ?Sized>(&self, start: &Q) -> Option<&K>
     where
         K: Borrow<Q>,
     {
@@ -76,7 +76,7 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 
     /// Sets the value of a key.
-    pub fn insert(&mut self, key: K, value: V) {
+    pub(super) fn insert(&mut self, key: K, value: V) {
         *self = match std::mem::take(self) {
             SmallMap::One(first, other) if first != key => {
                 SmallMap::Many(Box::new([(first, other), (key, value)].into()))
@@ -90,7 +90,7 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 
     /// Removes a key, and returns whether it was there.
-    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> bool
+    pub(super) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> bool
     where
         K: Borrow<Q>,
     {

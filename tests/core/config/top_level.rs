@@ -114,7 +114,7 @@ fn every_top_level_option_is_read() {
     assert_eq!((o.lame_duck_duration, o.lame_duck_grace_period), (40 * SECOND, 23 * SECOND));
     assert!(o.no_fast_producer_stall && o.no_sublist_cache && o.no_header_support);
     assert_eq!((o.http_port, o.https_port), (Port::new(24), Port::new(25)));
-    assert_eq!(o.normalized_http_base_path(), "/nats");
+    assert_eq!(o.http_base_path, "nats");
     assert!(o.allow_non_tls && o.no_system_account);
     assert_eq!((o.no_auth_user.as_str(), o.system_account.as_str()), ("u", "S"));
     assert_eq!((o.store_dir.as_str(), o.default_js_domain["A"].as_str()), ("/s", "D"));

@@ -7,9 +7,7 @@ use nats_server::base::config::claims::UnverifiedClaims;
 use nats_server::base::config::options::compression::CompressionMode;
 use nats_server::base::config::options::operator::{AccountResolver, Operator, OperatorClaims};
 use nats_server::base::config::options::proxies::ProxiesOptions;
-use nats_server::base::config::validate::{
-    add_internal_user, check_system_account, name_leafnode_cluster, needs_internal_user, validate,
-};
+use nats_server::base::config::validate::validate;
 
 #[test]
 fn limits_and_names_are_checked() {
@@ -244,17 +242,6 @@ fn jetstream_requirements_are_checked() {
     ]);
 }
 
-#[test]
-fn system_account_must_exist() {
-    let check = |text: &str| check_system_account(&validated(text).unwrap());
-    assert_eq!(
-        check("system_account: S"),
-        Err("error resolving system account: account missing".to_owned())
-    );
-    assert_eq!(check("system_account: S\naccounts { S {} }"), Ok(()));
-    assert_eq!(check("accounts { S {} }"), Ok(()));
-}
-
 const SYSTEM_KEY: &str = "AB5UKNPVHDWBP5WODG742274I3OGY5FM3CBIFCYI4OFEH7Y23GNZPXFE";
 
 #[test]
@@ -331,31 +318,4 @@ fn trusted_keys_of_proxies_are_checked() {
         Err("proxy trusted key \"bad1\" is invalid".to_owned())
     );
     assert_eq!(check(&[KEY]), Ok(()));
-}
-
-#[test]
-fn hidden_user_is_needed_with_nothing_but_a_system_account() {
-    let needs = |text: &str| needs_internal_user(&validated(text).unwrap());
-    let system = "accounts { $SYS { users [ {user: admin, password: s} ] } }";
-    assert!(needs(system));
-    assert!(needs("system_account: S\naccounts { S { users [ {user: admin} ] } }"));
-    assert!(!needs("port: 1"));
-    assert!(!needs(&format!("{system}\nno_auth_user: admin")));
-    assert!(!needs(&format!("{system}\nauthorization {{}}")));
-    assert!(!needs("accounts { $SYS {}, A {} }"));
-    let mut options = validated(system).unwrap();
-    add_internal_user(&mut options, "nats-12345678");
-    assert_eq!(options.no_auth_user, "nats-12345678");
-    let user = options.users.last().unwrap();
-    assert!(user.password.matches(b"2345678") && user.account.as_deref() == Some("$G"));
-}
-
-#[test]
-fn leafnode_servers_without_a_cluster_are_named_after_themselves() {
-    let mut options =
-        validated("server_name: s\nleafnodes { remotes [ {url: 'nats://h'} ] }").unwrap();
-    assert!(name_leafnode_cluster(&mut options));
-    assert_eq!(options.cluster.name, "s");
-    let mut options = validated("server_name: s").unwrap();
-    assert!(!name_leafnode_cluster(&mut options));
 }

@@ -10,8 +10,8 @@
 
 pub mod digest;
 mod lexer;
-pub mod parser;
-pub mod value;
+pub(crate) mod parser;
+pub(crate) mod value;
 
 pub use parser::{parse_file, parse_text};
 pub use value::{Kind, Position, Table, Value};

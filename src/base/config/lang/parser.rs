@@ -16,15 +16,15 @@ use std::sync::Arc;
 
 /// Levels of arrays and tables. Values are dropped and printed recursively, one stack frame for
 /// each level.
-pub const MAX_DEPTH: usize = 500;
+pub(crate) const MAX_DEPTH: usize = 500;
 /// Levels of includes; a file that includes itself ends here.
-pub const MAX_INCLUDE_DEPTH: usize = 64;
+pub(crate) const MAX_INCLUDE_DEPTH: usize = 64;
 /// Files read in all, as includes may double at each level.
-pub const MAX_INCLUDED_FILES: usize = 10_000;
+pub(crate) const MAX_INCLUDED_FILES: usize = 10_000;
 /// Bytes a configuration may have with its variables and includes expanded.
-pub const MAX_EXPANDED_BYTES: u64 = 256 * 1024 * 1024;
+pub(crate) const MAX_EXPANDED_BYTES: u64 = 256 * 1024 * 1024;
 /// Variables looked up in the environment in all, as those may refer to each other.
-pub const MAX_ENVIRONMENT_LOOKUPS: usize = 100_000;
+pub(crate) const MAX_ENVIRONMENT_LOOKUPS: usize = 100_000;
 
 /// Reads and parses a configuration file. Returns its table and the digest of its content.
 ///

@@ -40,7 +40,7 @@ pub(super) struct UserList {
 
 impl UserList {
     /// Gives the permissions to users that have none of their own.
-    pub fn apply_default_permissions(&mut self, permissions: Option<&Arc<Permissions>>) {
+    pub(super) fn apply_default_permissions(&mut self, permissions: Option<&Arc<Permissions>>) {
         let all = self
             .users
             .iter_mut()

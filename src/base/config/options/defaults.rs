@@ -7,63 +7,61 @@ use super::listen::Port;
 use std::time::Duration;
 
 /// Host of every listener.
-pub const HOST: &str = "0.0.0.0";
+pub(crate) const HOST: &str = "0.0.0.0";
 /// Port for clients.
-pub const PORT: u16 = 4222;
+pub(crate) const PORT: u16 = 4222;
 /// Port of a leafnode remote whose URL has none.
-pub const LEAFNODE_PORT: u16 = 7422;
+pub(crate) const LEAFNODE_PORT: u16 = 7422;
 /// Longest control line in bytes.
-pub const MAX_CONTROL_LINE: i32 = 4096;
+pub(crate) const MAX_CONTROL_LINE: i32 = 4096;
 /// Largest message in bytes.
-pub const MAX_PAYLOAD: i32 = 1024 * 1024;
-/// Size in bytes above which `max_payload` gets a warning.
-pub const MAX_PAYLOAD_WARNING: i32 = 8 * 1024 * 1024;
+pub(crate) const MAX_PAYLOAD: i32 = 1024 * 1024;
 /// Bytes pending per connection.
-pub const MAX_PENDING: i64 = 64 * 1024 * 1024;
+pub(crate) const MAX_PENDING: i64 = 64 * 1024 * 1024;
 /// Client connections.
-pub const MAX_CONNECTIONS: i64 = 64 * 1024;
+pub(crate) const MAX_CONNECTIONS: i64 = 64 * 1024;
 /// Closed connections remembered.
-pub const MAX_CLOSED_CLIENTS: i64 = 10_000;
+pub(crate) const MAX_CLOSED_CLIENTS: i64 = 10_000;
 /// Time between pings.
-pub const PING_INTERVAL: Duration = Duration::from_secs(120);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(120);
 /// Unanswered pings.
-pub const PING_MAX: i64 = 2;
+pub(crate) const PING_MAX: i64 = 2;
 /// Largest ping interval of routes.
-pub const ROUTE_MAX_PING_INTERVAL: Duration = Duration::from_secs(30);
+pub(crate) const ROUTE_MAX_PING_INTERVAL: Duration = Duration::from_secs(30);
 /// The same for gateways.
-pub const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
+pub(crate) const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
 /// TLS handshake.
-pub const TLS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const TLS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Authentication without TLS; with TLS it is a second more than the handshake may take.
-pub const AUTH_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Waiting for a TLS handshake with `handshake_first: auto`.
-pub const HANDSHAKE_FIRST_FALLBACK: Duration = Duration::from_millis(50);
+pub(crate) const HANDSHAKE_FIRST_FALLBACK: Duration = Duration::from_millis(50);
 /// Writing to a connection.
-pub const WRITE_DEADLINE: Duration = Duration::from_secs(10);
+pub(crate) const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 /// Closing all clients.
-pub const LAME_DUCK_DURATION: Duration = Duration::from_secs(120);
+pub(crate) const LAME_DUCK_DURATION: Duration = Duration::from_secs(120);
 /// Before the first client is closed.
-pub const LAME_DUCK_GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(crate) const LAME_DUCK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Connections per route.
-pub const ROUTE_POOL_SIZE: i64 = 3;
+pub(crate) const ROUTE_POOL_SIZE: i64 = 3;
 /// Between attempts to reach a leafnode remote.
-pub const LEAFNODE_RECONNECT: Duration = Duration::from_secs(1);
+pub(crate) const LEAFNODE_RECONNECT: Duration = Duration::from_secs(1);
 /// TLS handshake with a leafnode remote.
-pub const LEAFNODE_TLS_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const LEAFNODE_TLS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Waiting for the first INFO of a leafnode remote.
-pub const LEAFNODE_INFO_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const LEAFNODE_INFO_WAIT: Duration = Duration::from_secs(1);
 /// Failed first connects between two reports.
-pub const CONNECT_ERROR_REPORTS: i64 = 3600;
+pub(crate) const CONNECT_ERROR_REPORTS: i64 = 3600;
 /// Failed reconnects between two reports.
-pub const RECONNECT_ERROR_REPORTS: i64 = 1;
+pub(crate) const RECONNECT_ERROR_REPORTS: i64 = 1;
 /// Looking up an account.
-pub const ACCOUNT_FETCH_TIMEOUT: Duration = Duration::from_millis(1900);
+pub(crate) const ACCOUNT_FETCH_TIMEOUT: Duration = Duration::from_millis(1900);
 /// Syncing of stores with `sync_interval: always`, and if not configured.
-pub const SYNC_INTERVAL: Duration = Duration::from_secs(120);
+pub(crate) const SYNC_INTERVAL: Duration = Duration::from_secs(120);
 /// Queued JetStream API requests.
-pub const JETSTREAM_REQUEST_QUEUE_LIMIT: i64 = 10_000;
+pub(crate) const JETSTREAM_REQUEST_QUEUE_LIMIT: i64 = 10_000;
 /// Concurrent disk operations.
-pub const JETSTREAM_CONCURRENT_IO: i64 = 4096;
+pub(crate) const JETSTREAM_CONCURRENT_IO: i64 = 4096;
 
 fn default_to<T: PartialEq + Default>(option: &mut T, value: impl Into<T>) {
     if *option == T::default() {

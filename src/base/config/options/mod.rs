@@ -8,23 +8,23 @@
 
 pub mod account;
 pub mod auth;
-pub mod cluster;
+pub(crate) mod cluster;
 pub mod compression;
-pub mod gateway;
-pub mod http_gateway;
+pub(crate) mod gateway;
+pub(crate) mod http_gateway;
 pub mod jetstream;
-pub mod leafnode;
+pub(crate) mod leafnode;
 pub mod listen;
 pub mod mqtt;
 pub mod ocsp;
-pub mod oidc;
+pub(crate) mod oidc;
 pub mod operator;
 pub mod proxies;
 pub mod tls;
 pub mod websocket;
 
 mod auth_parse;
-pub mod defaults;
+pub(crate) mod defaults;
 mod rate_limit;
 mod top;
 
@@ -321,12 +321,6 @@ impl Options {
             Switch::LeafNodeNoAdvertise => &mut self.leafnode.no_advertise,
             Switch::JetStream => &mut self.jetstream.enabled,
         }
-    }
-
-    /// The base path of the monitoring endpoints: cleaned, with a leading slash.
-    #[must_use]
-    pub fn normalized_http_base_path(&self) -> String {
-        super::text::clean_path(&format!("/{}", self.http_base_path))
     }
 }
 

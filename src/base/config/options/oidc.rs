@@ -70,7 +70,7 @@ pub struct OidcRule {
 }
 
 /// Whether keys may be fetched from there: whoever can change them on the way can log in as anybody.
-pub fn is_secure_url(text: &str) -> bool {
+pub(crate) fn is_secure_url(text: &str) -> bool {
     Url::parse(text).is_ok_and(|url| {
         let host = url.hostname();
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());

@@ -1,4 +1,4 @@
 //! Gateways: the connections between clusters.
 
-pub mod connection;
-pub mod manager;
+pub(crate) mod connection;
+pub(crate) mod manager;

@@ -1,5 +1,5 @@
 //! Leafnodes: the connections between a hub and its spokes.
 
-pub mod connection;
+pub(crate) mod connection;
 mod credentials;
-pub mod manager;
+pub(crate) mod manager;

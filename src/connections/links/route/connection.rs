@@ -528,7 +528,7 @@ impl LinkInput for Route {
 }
 
 /// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers.
-pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     // Behind a gateway, the reply of a consumer that is new has the way back in front.
     let ack = routed_reply(reply).map_or(reply, |far| far.subject);
     if !ack.starts_with(b"$JS.ACK.") {
@@ -543,7 +543,7 @@ pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent them.
-pub fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
+pub(crate) fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
     let start = message.payload_start;
     parser::line::tail(
         input,

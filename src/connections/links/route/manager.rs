@@ -34,10 +34,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// The protocol level that this server announces to peers: it supports accounts and message tracing.
-pub const LINK_PROTOCOL: i64 = 3;
+pub(crate) const LINK_PROTOCOL: i64 = 3;
 
 /// The first protocol level with message tracing.
-pub const TRACES_SINCE: i64 = 3;
+pub(crate) const TRACES_SINCE: i64 = 3;
 
 struct Engine {
     routes: Routes,
@@ -72,7 +72,7 @@ pub struct Dialed {
 }
 
 /// Returns the configured compression mode, or `unset` if there is none.
-pub fn mode(options: &CompressionOptions, unset: Mode) -> Mode {
+pub(crate) fn mode(options: &CompressionOptions, unset: Mode) -> Mode {
     match options.mode {
         CompressionMode::Unset | CompressionMode::Named(_) => unset,
         CompressionMode::NotSupported => Mode::NotSupported,
@@ -87,7 +87,7 @@ pub fn mode(options: &CompressionOptions, unset: Mode) -> Mode {
 }
 
 /// Returns the round-trip time thresholds for `s2_auto`, configured or default.
-pub fn thresholds(options: &CompressionOptions) -> Vec<Duration> {
+pub(crate) fn thresholds(options: &CompressionOptions) -> Vec<Duration> {
     let nanos = options.rtt_thresholds.iter().map(|t| u64::try_from(t.as_nanos()).unwrap_or(0));
     let configured: Vec<Duration> = nanos.map(Duration::from_nanos).collect();
     if configured.is_empty() { DEFAULT_THRESHOLDS.to_vec() } else { configured }
@@ -122,7 +122,11 @@ fn own_connect_urls(server: &ServerCore, options: &Options) -> Vec<String> {
 }
 
 /// Builds the route engine's settings from the options.
-pub fn settings(server: &ServerConnections, options: &Options, address: SocketAddr) -> Settings {
+pub(crate) fn settings(
+    server: &ServerConnections,
+    options: &Options,
+    address: SocketAddr,
+) -> Settings {
     let own = server.core().info();
     let cluster = &options.cluster;
     let (mut host, mut port, mut ip) =

@@ -1,4 +1,4 @@
 //! Routes: the connections between the servers of a cluster.
 
-pub mod connection;
-pub mod manager;
+pub(crate) mod connection;
+pub(crate) mod manager;

@@ -20,7 +20,7 @@ pub(super) struct ConsumerBudget {
 
 impl ConsumerBudget {
     /// The budget of a session that has these consumers.
-    pub fn beside<'a>(existing: impl Iterator<Item = &'a ConsumerConfig>) -> ConsumerBudget {
+    pub(super) fn beside<'a>(existing: impl Iterator<Item = &'a ConsumerConfig>) -> ConsumerBudget {
         let mut budget = ConsumerBudget { consumers: MAX_CONSUMERS, ack_pending: FULL_ACK_PENDING };
         // The account's clients can write any number into a record.
         existing.for_each(|it| budget.spend(u16::try_from(it.max_ack_pending).unwrap_or(u16::MAX)));
@@ -28,7 +28,7 @@ impl ConsumerBudget {
     }
 
     /// Counts a new consumer and returns its `max_ack_pending`, or the reason to refuse it.
-    pub fn admit(&mut self, wanted: u16) -> Result<u16, String> {
+    pub(super) fn admit(&mut self, wanted: u16) -> Result<u16, String> {
         if self.consumers == 0 {
             return Err(format!("a session cannot have more than {MAX_CONSUMERS} consumers"));
         }

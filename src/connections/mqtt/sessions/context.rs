@@ -74,7 +74,7 @@ pub(super) struct SessionContext {
 }
 
 impl SessionContext {
-    pub fn new(settings: Settings, seed: u64) -> SessionContext {
+    pub(super) fn new(settings: Settings, seed: u64) -> SessionContext {
         SessionContext {
             settings,
             effects: VecDeque::new(),
@@ -91,21 +91,21 @@ impl SessionContext {
         }
     }
 
-    pub fn effect(&mut self, effect: Effect) {
+    pub(super) fn effect(&mut self, effect: Effect) {
         self.effects.push_back(effect);
     }
 
-    pub fn notify(&mut self, connection: u64, outcome: Outcome) {
+    pub(super) fn notify(&mut self, connection: u64, outcome: Outcome) {
         self.effect(Effect::Tell(connection, outcome));
     }
 
     /// Generates a unique id in the format that other servers use.
-    pub fn name(&mut self) -> String {
+    pub(super) fn name(&mut self) -> String {
         self.random.id()
     }
 
     /// Asks JetStream. The reply goes to the session's flow, or to the streams if there is none.
-    pub fn ask(&mut self, session: Option<IdHash>, purpose: Purpose, request: Request) {
+    pub(super) fn ask(&mut self, session: Option<IdHash>, purpose: Purpose, request: Request) {
         self.last_id += 1;
         let id = self.last_id;
         let (kind, subject) = (request.kind, request.subject.clone());
@@ -125,7 +125,7 @@ impl SessionContext {
     }
 
     /// Completes a request and returns its session and purpose, or `None` if it is not in flight.
-    pub fn replied(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
+    pub(super) fn replied(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
         if self.deadlines.front().is_some_and(|(_, oldest)| *oldest == id) {
             self.patient_until = self.now + self.settings.timeout_ms;
         }
@@ -144,20 +144,20 @@ impl SessionContext {
         Some((requested.session, requested.purpose))
     }
 
-    pub fn next_deadline(&self) -> Option<u64> {
+    pub(super) fn next_deadline(&self) -> Option<u64> {
         let late = self.deadlines.front().map(|(at, _)| self.patient_until.max(*at));
         late.into_iter().chain(self.markers.front().map(|(at, _)| *at)).min()
     }
 
     /// Has a removal marker deleted after [`MARKER_MS`].
-    pub fn delete_marker_later(&mut self, sequence: u64) {
+    pub(super) fn delete_marker_later(&mut self, sequence: u64) {
         if self.marked.insert(sequence) {
             self.markers.push_back((self.now + MARKER_MS, sequence));
             self.delete_due_markers();
         }
     }
 
-    pub fn delete_due_markers(&mut self) {
+    pub(super) fn delete_due_markers(&mut self) {
         while let Some((at, sequence)) = self.markers.front().copied()
             && (at <= self.now || self.markers.len() > MAX_MARKERS)
         {
@@ -168,13 +168,13 @@ impl SessionContext {
     }
 
     /// Gives up the pending deletions: in a stream that is created again, their sequences belong to other messages.
-    pub fn forget_markers(&mut self) {
+    pub(super) fn forget_markers(&mut self) {
         self.markers.clear();
         self.marked.clear();
     }
 
     /// Removes and returns the next request that has timed out.
-    pub fn next_late(&mut self) -> Option<(Option<IdHash>, Purpose, Failure)> {
+    pub(super) fn next_late(&mut self) -> Option<(Option<IdHash>, Purpose, Failure)> {
         while let Some((at, id)) = self.deadlines.front().copied()
             && at.max(self.patient_until) <= self.now
         {
@@ -190,7 +190,7 @@ impl SessionContext {
         None
     }
 
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         assert!(self.sent <= MAX_REQUESTED);
         assert_eq!(self.requested.len(), self.sent + self.backlog.len());
         assert!(self.backlog.is_empty() || self.sent == MAX_REQUESTED);

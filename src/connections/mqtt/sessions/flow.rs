@@ -91,7 +91,7 @@ fn resumes(connect: &Connect, record: &Record, now: u64) -> bool {
 }
 
 impl Flow {
-    pub fn new(job: Job) -> Flow {
+    pub(super) fn new(job: Job) -> Flow {
         Flow {
             job,
             stage: Stage::Begin,
@@ -111,17 +111,17 @@ impl Flow {
     }
 
     /// Whether it waits for a reply.
-    pub fn waits(&self) -> bool {
+    pub(super) fn waits(&self) -> bool {
         !self.is_ready
     }
 
     /// Marks the flow as ready for its next step.
-    pub fn resume(&mut self) {
+    pub(super) fn resume(&mut self) {
         self.is_ready = true;
     }
 
     /// The server of the previous connection has settled its will, or is not waited for any longer.
-    pub fn took_over(&mut self) {
+    pub(super) fn took_over(&mut self) {
         if self.stage == Stage::TakingOver {
             self.load_again();
             self.is_ready = true;
@@ -138,7 +138,7 @@ impl Flow {
     }
 
     /// The connection has room for more retained messages.
-    pub fn took_retained(&mut self, connection: u64) {
+    pub(super) fn took_retained(&mut self, connection: u64) {
         if self.job.connection == connection && self.stage == Stage::Retaining {
             self.retaining.took();
             self.is_ready = true;
@@ -146,7 +146,7 @@ impl Flow {
     }
 
     /// Wakes a flow that waits for its connection to take retained messages, to see whether it still should.
-    pub fn interrupt_retained(&mut self) {
+    pub(super) fn interrupt_retained(&mut self) {
         self.is_ready |= self.stage == Stage::Retaining;
     }
 
@@ -162,7 +162,7 @@ impl Flow {
     }
 
     /// Handles the response to a request, or its failure.
-    pub fn replied(
+    pub(super) fn replied(
         &mut self,
         purpose: Purpose,
         response: Result<ApiResponse, Failure>,
@@ -242,7 +242,7 @@ impl Flow {
     }
 
     /// Resumes the job, all of whose requests are answered.
-    pub fn step(
+    pub(super) fn step(
         &mut self,
         hash: IdHash,
         session: &mut Session,

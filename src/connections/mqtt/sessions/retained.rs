@@ -46,7 +46,7 @@ pub(super) struct RetainedMessages {
 
 impl RetainedMessages {
     /// Looks for messages of these filters.
-    pub fn begin<'a>(&mut self, filters: impl Iterator<Item = (usize, &'a str)>) {
+    pub(super) fn begin<'a>(&mut self, filters: impl Iterator<Item = (usize, &'a str)>) {
         for (at, filter) in filters {
             let above = level_above(filter).map(|(_, subject)| subject);
             for subject in above.into_iter().chain([filter]) {
@@ -61,12 +61,12 @@ impl RetainedMessages {
     }
 
     /// Whether there is nothing to look for.
-    pub fn is_done(&self) -> bool {
+    pub(super) fn is_done(&self) -> bool {
         self.lists.is_empty() && self.subjects.is_empty()
     }
 
     /// Returns the next request, unless too many requests or batches are outstanding.
-    pub fn next_request(&mut self, open: usize) -> Option<(Purpose, Request)> {
+    pub(super) fn next_request(&mut self, open: usize) -> Option<(Purpose, Request)> {
         if open >= MAX_OPEN || self.batches >= MAX_BATCHES {
             return None;
         }
@@ -80,7 +80,7 @@ impl RetainedMessages {
     }
 
     /// Handles the list of subjects that match a filter.
-    pub fn listed(&mut self, at: usize, response: Result<ApiResponse, Failure>) {
+    pub(super) fn listed(&mut self, at: usize, response: Result<ApiResponse, Failure>) {
         let place = self.listing.iter().position(|(filter, ..)| *filter == at);
         let Some((_, filter, offset)) = place.map(|place| self.listing.remove(place)) else {
             return;
@@ -96,7 +96,7 @@ impl RetainedMessages {
     }
 
     /// Handles a loaded message. Returns a warning to log if that fails.
-    pub fn loaded(
+    pub(super) fn loaded(
         &mut self,
         at: usize,
         response: Result<ApiResponse, Failure>,
@@ -132,12 +132,12 @@ impl RetainedMessages {
     }
 
     /// Records that the connection has taken a batch.
-    pub fn took(&mut self) {
+    pub(super) fn took(&mut self) {
         self.batches = self.batches.saturating_sub(1);
     }
 
     /// Returns the next batch, and whether it is the last one.
-    pub fn take_batch(&mut self, open: usize) -> Option<(Vec<Found>, bool)> {
+    pub(super) fn take_batch(&mut self, open: usize) -> Option<(Vec<Found>, bool)> {
         let done = open == 0 && self.is_done();
         if !done && self.ready_bytes < BATCH_BYTES {
             return None;

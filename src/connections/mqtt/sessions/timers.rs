@@ -10,29 +10,29 @@ pub(super) struct Timers<K> {
 }
 
 impl<K: Copy + Ord> Timers<K> {
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Timers { by_time: BTreeSet::new(), by_key: BTreeMap::new() }
     }
 
     /// Starts the timer of `key`, or moves it.
-    pub fn set(&mut self, key: K, at: u64) {
+    pub(super) fn set(&mut self, key: K, at: u64) {
         self.cancel(key);
         self.by_key.insert(key, at);
         self.by_time.insert((at, key));
     }
 
-    pub fn cancel(&mut self, key: K) {
+    pub(super) fn cancel(&mut self, key: K) {
         if let Some(at) = self.by_key.remove(&key) {
             self.by_time.remove(&(at, key));
         }
     }
 
-    pub fn next_deadline(&self) -> Option<u64> {
+    pub(super) fn next_deadline(&self) -> Option<u64> {
         self.by_time.first().map(|(at, _)| *at)
     }
 
     /// Removes and returns the earliest timer, if it is due.
-    pub fn pop_due(&mut self, now: u64) -> Option<K> {
+    pub(super) fn pop_due(&mut self, now: u64) -> Option<K> {
         let (_, key) = *self.by_time.first().filter(|(at, _)| *at <= now)?;
         self.cancel(key);
         Some(key)

@@ -8,7 +8,7 @@ use std::fmt::{Display, Write};
 
 /// How the text is to be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// The text format of Prometheus, which everybody reads.
     Prometheus,
     /// OpenMetrics, for those who ask for it.
@@ -17,7 +17,7 @@ pub enum Format {
 
 impl Format {
     /// What the peer prefers of the two, by its `Accept` header.
-    pub fn preferred(accept: &str) -> Format {
+    pub(crate) fn preferred(accept: &str) -> Format {
         let mut best = (0.0, Format::Prometheus);
         for kind in accept.split(',') {
             let mut parts = kind.split(';').map(str::trim);
@@ -42,7 +42,7 @@ impl Format {
     }
 
     /// Its media type.
-    pub fn content_type(self) -> &'static str {
+    pub(crate) fn content_type(self) -> &'static str {
         match self {
             Format::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
             Format::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
@@ -52,7 +52,7 @@ impl Format {
 
 /// The families, by name.
 #[derive(Default)]
-pub struct Families {
+pub(super) struct Families {
     by_name: BTreeMap<String, Family>,
     prefix: Option<String>,
 }
@@ -64,10 +64,10 @@ struct Family {
 }
 
 /// Labels of a sample, in order.
-pub type Labels<'a> = [(&'a str, &'a str)];
+pub(super) type Labels<'a> = [(&'a str, &'a str)];
 
 /// Formats labels for a sample, so that many samples can share the result.
-pub fn labelled(labels: &Labels<'_>) -> String {
+pub(super) fn labelled(labels: &Labels<'_>) -> String {
     let mut out = String::with_capacity(256);
     for (key, value) in labels {
         if !out.is_empty() {
@@ -93,7 +93,7 @@ pub fn labelled(labels: &Labels<'_>) -> String {
 }
 
 /// Replaces the characters that are invalid in a metric name.
-pub fn name_part(text: &str) -> String {
+pub(super) fn name_part(text: &str) -> String {
     let good = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
     text.trim_matches('/').chars().map(good).collect()
 }
@@ -108,7 +108,7 @@ fn write_sample(out: &mut String, name: &str, labels: &str, value: impl Display)
 
 impl Families {
     /// No families yet. `prefix` replaces the first part of their names unless it is empty.
-    pub fn new(prefix: &str) -> Families {
+    pub(super) fn new(prefix: &str) -> Families {
         let prefix = Some(name_part(prefix)).filter(|prefix| !prefix.is_empty());
         Families { prefix, ..Families::default() }
     }
@@ -122,13 +122,13 @@ impl Families {
     }
 
     /// A gauge with labels as [`labelled`] makes them.
-    pub fn gauge(&mut self, prefix: &str, rest: &str, labels: &str, value: impl Display) {
+    pub(super) fn gauge(&mut self, prefix: &str, rest: &str, labels: &str, value: impl Display) {
         let (name, samples) = self.family(prefix, rest, "gauge");
         write_sample(samples, &name, labels, value);
     }
 
     /// A gauge of many things of a kind, each with its labels.
-    pub fn gauges<T, V: Display>(
+    pub(super) fn gauges<T, V: Display>(
         &mut self,
         prefix: &str,
         rest: &str,
@@ -147,13 +147,13 @@ impl Families {
     }
 
     /// A counter.
-    pub fn counter(&mut self, prefix: &str, rest: &str, labels: &str, value: impl Display) {
+    pub(super) fn counter(&mut self, prefix: &str, rest: &str, labels: &str, value: impl Display) {
         let (name, samples) = self.family(prefix, rest, "counter");
         write_sample(samples, &format!("{name}_total"), labels, value);
     }
 
     /// A histogram; `unit` is how many of its values make one of those that are shown.
-    pub fn histogram(
+    pub(super) fn histogram(
         &mut self,
         prefix: &str,
         rest: &str,
@@ -174,7 +174,7 @@ impl Families {
     }
 
     /// Every number in a document under the names of its fields, as the exporter does it.
-    pub fn numbers(
+    pub(super) fn numbers(
         &mut self,
         prefix: &str,
         endpoint: &str,
@@ -194,7 +194,7 @@ impl Families {
     }
 
     /// All of them as text.
-    pub fn encode(self, format: Format) -> Vec<u8> {
+    pub(super) fn encode(self, format: Format) -> Vec<u8> {
         let length =
             self.by_name.iter().map(|(name, f)| 2 * name.len() + f.samples.len() + 160).sum();
         let mut out = String::with_capacity(length);

@@ -134,7 +134,7 @@ pub(super) struct ConsumerFigures {
 }
 
 impl Settings {
-    pub fn of_stream(config: &StreamConfig) -> Settings {
+    pub(super) fn of_stream(config: &StreamConfig) -> Settings {
         let of_kind = KindSettings::Stream {
             storage: config.storage,
             retention: config.retention,
@@ -145,7 +145,7 @@ impl Settings {
         Settings::new(&config.subjects, of_kind)
     }
 
-    pub fn of_consumer(config: &ConsumerConfig) -> Settings {
+    pub(super) fn of_consumer(config: &ConsumerConfig) -> Settings {
         let of_kind = KindSettings::Consumer {
             durable: config.is_durable(),
             push: !config.deliver_subject.is_empty(),
@@ -295,7 +295,7 @@ pub(super) struct Assets<'a> {
 
 impl<'a> Assets<'a> {
     /// Joins the assignments with the reports of all servers.
-    pub fn new(gathered: &'a Gathered) -> Assets<'a> {
+    pub(super) fn new(gathered: &'a Gathered) -> Assets<'a> {
         let mut assets = Assets::default();
         if let Some((assignments, nodes)) = &gathered.meta {
             let names = |group: &cluster::meta::group::Group| {
@@ -353,7 +353,11 @@ impl<'a> Assets<'a> {
     }
 
     /// The rows of streams, the worst state first and then the largest.
-    pub fn stream_rows(&self, servers: &[ServerRow], previous: &[StreamRow]) -> Vec<StreamRow> {
+    pub(super) fn stream_rows(
+        &self,
+        servers: &[ServerRow],
+        previous: &[StreamRow],
+    ) -> Vec<StreamRow> {
         let mut rows = self.rows(&self.streams, servers, previous, |row, leader, before| {
             let (state, at) = (&leader.info.state, leader.at);
             let stream = (row.account.as_str(), row.stream.as_str());
@@ -374,7 +378,7 @@ impl<'a> Assets<'a> {
     }
 
     /// The rows of consumers: those without figures first, then those that are behind, the largest backlog first.
-    pub fn consumer_rows(
+    pub(super) fn consumer_rows(
         &self,
         servers: &[ServerRow],
         previous: &[ConsumerRow],
@@ -441,12 +445,12 @@ impl<'a> Assets<'a> {
 
 impl<F> AssetRow<F> {
     /// Whether it is a consumer that does not keep up.
-    pub fn is_behind(&self) -> bool {
+    pub(super) fn is_behind(&self) -> bool {
         matches!(self.state, State::Behind | State::Stalled)
     }
 
     /// Whether it works, and has a replica that is offline or behind, or too few of them.
-    pub fn is_degraded(&self) -> bool {
+    pub(super) fn is_degraded(&self) -> bool {
         let lacks = |replica: &ReplicaRow| matches!(replica.role, Role::Offline | Role::Behind);
         let has_backlog = self.is_behind() || self.state == State::Paused;
         self.state == State::Degraded || (has_backlog && self.replicas.iter().any(lacks))

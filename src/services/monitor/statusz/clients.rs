@@ -36,7 +36,7 @@ pub(super) struct Client {
 
 impl Clients {
     /// Samples all connections. The rates of one that `previous` lacks are those since it connected.
-    pub fn sample(server: &ServerCore, previous: Option<&Clients>) -> Clients {
+    pub(super) fn sample(server: &ServerCore, previous: Option<&Clients>) -> Clients {
         let at = Instant::now();
         let passed = previous.map_or(Duration::MAX, |it| at.saturating_duration_since(it.at));
         let (mut all, mut counters, mut total) = (Vec::new(), HashMap::new(), [0.0; 4]);
@@ -73,7 +73,7 @@ impl Clients {
     }
 
     /// The number of connections that were sampled.
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.counters.len()
     }
 }

@@ -18,7 +18,7 @@ mod selection;
 mod servers;
 mod snapshot;
 
-pub use reports::extended_varz;
+pub(crate) use reports::extended_varz;
 
 use super::response::{self, Response};
 use crate::base::http::query::Query;
@@ -136,7 +136,7 @@ fn renew(server: &ServerServices, previous: Option<&Snapshot>) {
 ///
 /// # Errors
 /// The text of the 400 answer.
-pub fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, String> {
+pub(crate) fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, String> {
     let selection = Selection::from_query(query)?;
     let Some(snapshot) = server.monitor.status.snapshot(server) else {
         let text = "The figures are still being gathered";
@@ -148,7 +148,7 @@ pub fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, 
 }
 
 /// Days until the certificate for clients expires, rounded down; `None` without one.
-pub fn certificate_days(server: &ServerConnections) -> Option<i64> {
+pub(crate) fn certificate_days(server: &ServerConnections) -> Option<i64> {
     const DAY: i64 = 86_400;
     let end = server.tls()?.not_after?;
     let seconds = |d: Duration| i64::try_from(d.as_secs()).unwrap_or(i64::MAX);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The reply to `VARZ` with the option `status_page`: the usual document, and an extension under that name.
-pub fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
+pub(crate) fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
     #[derive(Serialize)]
     struct Extended {
         #[serde(flatten)]
@@ -56,7 +56,7 @@ impl TryFrom<String> for Clock {
 impl Clock {
     /// The time since `earlier`; `None` if that is Go's zero time. A document is stamped before it is filled, so a time in
     /// it may be a little later: that counts as no time.
-    pub fn since(self, earlier: Clock) -> Option<std::time::Duration> {
+    pub(super) fn since(self, earlier: Clock) -> Option<std::time::Duration> {
         let passed = self.0.duration_since(earlier.0).try_into().unwrap_or_default();
         (earlier.0.as_second() > 0).then_some(passed)
     }
@@ -241,7 +241,7 @@ pub(super) struct Group {
 
 impl Group {
     /// The leader of the meta group, unless too few members are online for it to commit anything.
-    pub fn meta_leader(&self) -> Option<&str> {
+    pub(super) fn meta_leader(&self) -> Option<&str> {
         // With a leader, the list lacks the server that reports.
         let online = 1 + self.replicas.iter().filter(|replica| !replica.offline).count();
         Some(self.leader.as_str()).filter(|name| !name.is_empty() && online >= self.quorum_needed)

@@ -135,7 +135,7 @@ const LINK_COLUMNS: [Column<LinkRow>; 8] = [
 impl<'a> Selection<'a> {
     /// # Errors
     /// The text of the 400 answer.
-    pub fn from_query(query: &'a Query) -> Result<Selection<'a>, String> {
+    pub(super) fn from_query(query: &'a Query) -> Result<Selection<'a>, String> {
         const MAX_WORDS: usize = 8;
         let list = query.get("list");
         if !["", "servers", "streams", "consumers", "links"].contains(&list) {
@@ -160,7 +160,7 @@ impl<'a> Selection<'a> {
 
     /// # Errors
     /// The list has no column of the name in `sort`.
-    pub fn document<'s>(&self, snapshot: &'s Snapshot) -> Result<Document<'s>, String> {
+    pub(super) fn document<'s>(&self, snapshot: &'s Snapshot) -> Result<Document<'s>, String> {
         let is_on_server = |name: &str| passes(self.server, name);
         let servers = snapshot.servers.iter().filter(|row| is_on_server(&row.name));
         let traffic = Traffic::of(servers.clone());

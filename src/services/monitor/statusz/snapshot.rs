@@ -85,7 +85,7 @@ struct Totals {
 }
 
 impl Snapshot {
-    pub fn new(
+    pub(super) fn new(
         server: &ServerServices,
         gathered: Gathered,
         previous: Option<&Snapshot>,

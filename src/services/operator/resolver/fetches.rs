@@ -15,14 +15,14 @@ const MAX_WAITING: usize = 4096;
 type Deliver = dyn Fn(String, Result<String, String>) + Send + Sync;
 
 /// The threads. They end when this is dropped.
-pub struct Fetches {
+pub(crate) struct Fetches {
     pool: ThreadPool<String>,
     deliver: Arc<Deliver>,
 }
 
 impl Fetches {
     /// Fetches with `fetch`, and gives what comes of it to `deliver`.
-    pub fn new(
+    pub(crate) fn new(
         fetch: impl Fn(&str) -> Result<String, String> + Send + Sync + 'static,
         deliver: impl Fn(String, Result<String, String>) + Send + Sync + 'static,
     ) -> Fetches {
@@ -40,7 +40,7 @@ impl Fetches {
     ///
     /// # Errors
     /// No thread is running and the system cannot create one.
-    pub fn fetch(&self, account: &str) -> io::Result<()> {
+    pub(crate) fn fetch(&self, account: &str) -> io::Result<()> {
         if let Some(late) = self.pool.submit(account.to_owned())? {
             (self.deliver)(late, Err("fetching jwt timed out".to_owned()));
         }

@@ -1,8 +1,8 @@
 //! The account resolvers. Only the loader uses them, and it may block on the disk. A URL resolver is
 //! queried through [`fetches`], and other NATS servers by the loader itself.
 
-pub mod directory;
-pub mod fetches;
+pub(crate) mod directory;
+pub(crate) mod fetches;
 mod http;
 
 use crate::base::config::options::Options;
@@ -36,7 +36,7 @@ pub enum FetchError {
 }
 
 /// Warns about preloaded claims with validation issues now, rather than at the first login.
-pub fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
+pub(crate) fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
     let now = jiff::Timestamp::now().as_second();
     for (account, token) in tokens {
         let claims = crate::base::jwt::decode_account(token);

@@ -1,6 +1,6 @@
 //! `accounts {}`.
 
-pub mod cycle;
+pub(crate) mod cycle;
 mod import_export;
 mod link;
 mod mapping;

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 /// Subjects by their places in a list.
 #[derive(Clone, Debug, Default)]
-pub struct SubjectIndex {
+pub(crate) struct SubjectIndex {
     subjects: Vec<Box<[u8]>>,
     /// The last place of each.
     last: HashMap<Box<[u8]>, usize, RandomState>,
@@ -17,7 +17,7 @@ pub struct SubjectIndex {
 
 impl SubjectIndex {
     /// Adds the subject that comes next in the list.
-    pub fn push(&mut self, subject: &[u8]) {
+    pub(crate) fn push(&mut self, subject: &[u8]) {
         let place = self.subjects.len();
         self.subjects.push(subject.into());
         self.last.insert(subject.into(), place);
@@ -27,13 +27,13 @@ impl SubjectIndex {
 
     /// The last place of exactly that subject.
     #[must_use]
-    pub fn exact(&self, subject: &[u8]) -> Option<usize> {
+    pub(crate) fn exact(&self, subject: &[u8]) -> Option<usize> {
         self.last.get(subject).copied()
     }
 
     /// The first place whose subject has all that the given one matches.
     #[must_use]
-    pub fn covering(&self, subject: &[u8]) -> Option<usize> {
+    pub(crate) fn covering(&self, subject: &[u8]) -> Option<usize> {
         let mut first = None;
         self.list.match_subject(subject, |place| {
             compared();
@@ -48,7 +48,7 @@ impl SubjectIndex {
 
     /// The places of subjects that match something that the given one matches, too.
     #[must_use]
-    pub fn colliding(&self, subject: &[u8]) -> Vec<usize> {
+    pub(crate) fn colliding(&self, subject: &[u8]) -> Vec<usize> {
         let mut places = Vec::new();
         self.list.overlapping_until(subject, |place| {
             compared();

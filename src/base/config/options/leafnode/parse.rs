@@ -10,6 +10,7 @@ use crate::base::config::options::{Options, Switch};
 use crate::base::config::report::Diagnostic;
 use crate::base::config::text::quote;
 use crate::base::nkey::{self, KeyType};
+use crate::base::process::version::version_at_least;
 use std::collections::HashSet;
 
 impl Loader<'_> {
@@ -175,42 +176,15 @@ impl LeafNodeOptions {
     }
 }
 
-/// The three numbers of a semantic version; pre-release and build are checked and dropped.
-fn version_numbers(text: &str) -> Option<[u64; 3]> {
-    let (rest, build) = text.split_once('+').map_or((text, None), |(a, b)| (a, Some(b)));
-    let (core, pre) = rest.split_once('-').map_or((rest, None), |(a, b)| (a, Some(b)));
-    let word = |part: &str| {
-        !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-    };
-    let number = |part: &str| {
-        let digits = !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-        digits && (part == "0" || !part.starts_with('0'))
-    };
-    let pre_word =
-        |part: &str| word(part) && (number(part) || part.bytes().any(|b| !b.is_ascii_digit()));
-    if !build.is_none_or(|b| b.split('.').all(word))
-        || !pre.is_none_or(|p| p.split('.').all(pre_word))
-    {
-        return None;
-    }
-    let parts: Vec<&str> = core.split('.').collect();
-    match parts.as_slice() {
-        [a, b, c] if number(a) && number(b) && number(c) => {
-            Some([a.parse().ok()?, b.parse().ok()?, c.parse().ok()?])
-        }
-        _ => None,
-    }
-}
-
 /// Older leafnodes do not tell their version, so a lower bound would refuse them all.
 pub(in crate::base::config) fn check_min_version(version: &str) -> Result<(), String> {
-    match version_numbers(version) {
-        None => Err("invalid leafnode's minimum version: invalid semver".to_owned()),
-        Some(numbers) if numbers < [2, 8, 0] => {
-            Err("the minimum version should be at least 2.8.0".to_owned())
-        }
-        Some(_) => Ok(()),
+    if !version_at_least(version, 0, 0, 0) {
+        return Err("invalid leafnode's minimum version: invalid semver".to_owned());
     }
+    if !version_at_least(version, 2, 8, 0) {
+        return Err("the minimum version should be at least 2.8.0".to_owned());
+    }
+    Ok(())
 }
 
 #[cfg(test)]
