@@ -3,29 +3,29 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Serialize, Serializer};
-use std::fmt::{self, Write};
+use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
 /// A point in time with up to nine digits of a second, in UTC or in the machine's zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Time {
+pub(crate) struct Time {
     at: SystemTime,
     local: bool,
 }
 
 impl Time {
     /// Shown in UTC.
-    pub fn utc(at: SystemTime) -> Time {
+    pub(crate) fn utc(at: SystemTime) -> Time {
         Time { at, local: false }
     }
 
     /// Shown in the machine's time zone.
-    pub fn local(at: SystemTime) -> Time {
+    pub(crate) fn local(at: SystemTime) -> Time {
         Time { at, local: true }
     }
 
     /// Milliseconds since the epoch.
-    pub fn milliseconds(&self) -> i64 {
+    pub(crate) fn milliseconds(&self) -> i64 {
         i64::try_from(since(SystemTime::UNIX_EPOCH, self.at).as_millis()).unwrap_or(i64::MAX)
     }
 
@@ -61,7 +61,7 @@ impl Serialize for Time {
 }
 
 /// Time passed, in whole seconds and the units above them: `4h0m2s`, `0s`. A year has 365 days.
-pub fn uptime(passed: Duration) -> String {
+pub(crate) fn uptime(passed: Duration) -> String {
     let seconds = passed.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     let (s, m, h) = (seconds % 60, minutes % 60, hours % 24);
@@ -75,49 +75,18 @@ pub fn uptime(passed: Duration) -> String {
 }
 
 /// The time from `from` to `to`, zero if the clock went back.
-pub fn since(from: SystemTime, to: SystemTime) -> Duration {
+pub(crate) fn since(from: SystemTime, to: SystemTime) -> Duration {
     to.duration_since(from).unwrap_or_default()
 }
 
 /// A duration as a number of nanoseconds.
-pub fn nanos(duration: Duration) -> i64 {
+pub(crate) fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// For fields that are left out when they say nothing.
-pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-/// A duration as the reference prints it.
-pub struct GoDuration(pub Duration);
-
-impl fmt::Display for GoDuration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nanos = self.0.as_nanos();
-        if nanos == 0 {
-            return f.write_str("0s");
-        }
-        if nanos < 1_000 {
-            return write!(f, "{nanos}ns");
-        }
-        if nanos < 1_000_000 {
-            return write!(f, "{}µs", nanos as f64 / 1e3);
-        }
-        if nanos < 1_000_000_000 {
-            return write!(f, "{}ms", nanos as f64 / 1e6);
-        }
-        let seconds = self.0.as_secs();
-        let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-        if hours > 0 {
-            write!(f, "{hours}h")?;
-        }
-        if hours > 0 || minutes > 0 {
-            write!(f, "{minutes}m")?;
-        }
-        let rest = (nanos % 60_000_000_000) as f64 / 1e9;
-        write!(f, "{rest}s")
-    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ const MAX_SUBJECTS: usize = 4096;
 
 /// What the places of a template are filled with, besides the user's own claims.
 #[derive(Clone, Copy, Debug)]
-pub struct AccountSpec<'a> {
+pub(crate) struct AccountSpec<'a> {
     /// The account's name for people.
     pub name: &'a str,
     /// Its tags.
@@ -21,7 +21,7 @@ pub struct AccountSpec<'a> {
 /// # Errors
 /// The text for the log: an operation is unknown, a denial would deny nothing, or there would be
 /// too many subjects.
-pub fn expand(
+pub(crate) fn expand(
     template: &UserPermissions,
     user: &UserClaims,
     account: AccountSpec<'_>,
@@ -111,7 +111,7 @@ fn values(
         let found = tags.iter().filter_map(|tag| tag.strip_prefix(&key).map(str::to_owned));
         return Ok(Values::Tag(name.to_owned(), found.collect()));
     }
-    let (subject, operation) = (quote(subject.as_bytes()), quote(operation.as_bytes()));
+    let (subject, operation) = (quote(subject), quote(operation));
     Err(format!("template operation in {subject}: {operation} is not defined"))
 }
 
@@ -132,7 +132,7 @@ fn expand_list(
                 Values::One(value) => vec![value],
                 Values::Tag(_, found) if !found.is_empty() => found,
                 Values::Tag(name, _) if denies => {
-                    let (subject, name) = (quote(subject.as_bytes()), quote(name.as_bytes()));
+                    let (subject, name) = (quote(subject), quote(&name));
                     return Err(format!(
                         "generated invalid subject {subject}: {name} is not defined"
                     ));

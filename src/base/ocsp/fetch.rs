@@ -131,9 +131,8 @@ impl Fetcher {
     }
 
     fn ask(&self, verb: &str, request: &Request<'_>) -> Result<Response, String> {
-        client::send(request, self.tls()).map_err(|e| {
-            format!("{verb} {}: {e}", parser::compat::quote::quote(request.url.as_bytes()))
-        })
+        client::send(request, self.tls())
+            .map_err(|e| format!("{verb} {}: {e}", parser::compat::quote::quote(request.url)))
     }
 
     fn tls(&self) -> Option<&Arc<ClientConfig>> {
@@ -150,7 +149,7 @@ impl Fetcher {
 
 /// The addresses of a certificate's responders that can be asked over the web.
 #[must_use]
-pub fn web_endpoints(responders: &[String]) -> Vec<String> {
+pub(crate) fn web_endpoints(responders: &[String]) -> Vec<String> {
     let web = |address: &&String| {
         let url = Url::parse_request(address);
         url.is_ok_and(|url| matches!(url.scheme.as_str(), "http" | "https"))

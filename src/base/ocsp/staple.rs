@@ -14,13 +14,13 @@ use super::fetch::Fetcher;
 use super::request::request;
 use super::response::{Response, Status};
 use crate::base::config::options::ocsp::{OcspMode, OcspOptions};
-use crate::base::format::GoDuration;
 use crate::base::logging::Logger;
 use crate::base::process::errno::error_text;
 use data_encoding::HEXLOWER;
 use eventloop::rustls::sign::CertifiedKey;
 use jiff::Timestamp;
 use parking_lot::{Condvar, Mutex};
+use parser::compat::duration::GoDuration;
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,7 +43,7 @@ const TEMPORARY: &str = "tmp-cert-status";
 
 /// How a certificate is stapled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Policy {
+pub(crate) enum Policy {
     /// Not at all.
     None,
     /// Not at all, although the certificate asks for it.
@@ -57,7 +57,7 @@ pub enum Policy {
 impl Policy {
     /// What the options say of a certificate.
     #[must_use]
-    pub fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
+    pub(crate) fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
         match (options.map(|o| o.mode), must_staple) {
             (Some(OcspMode::Always), _) | (Some(OcspMode::Must), true) => Policy::StapleOrStop,
             (Some(OcspMode::Never), true) => Policy::Refused,

@@ -14,7 +14,6 @@ mod traced;
 pub(crate) use adapter::LoginState;
 
 use crate::base::closed::ClosedState;
-use crate::base::format::GoDuration;
 use crate::base::info::validate_client_info;
 use crate::base::logging::trace::Direction;
 use crate::base::process::errno::{connection_error, error_text};
@@ -40,7 +39,8 @@ use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, 
 use jetstream::api::subjects::is_dead_letter_reply;
 use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use parser::client::{Limits, Op, ParseError, Parser, Pub};
-use parser::compat::quote::quote;
+use parser::compat::duration::GoDuration;
+use parser::compat::quote::{quote, quote_bytes};
 use parser::encode;
 use parser::redact::redact_connect;
 use pre_connect::PreConnect;
@@ -149,13 +149,13 @@ impl Client {
         cookies: Option<Box<Cookies>>,
         io: &mut Io<'_>,
     ) -> Client {
-        let account = server.global_account().clone();
+        let account = server.core().global_account().clone();
         shared.debug(format_args!("Client connection created"));
         shared.update_details(|d| d.account.clone_from(&account.name));
         // At this point a full account is not an error: authentication decides.
         let _ = account.add_client(shared.cid);
-        let authenticator = server.authenticator();
-        let nonce = if authenticator.needs_nonce() { server.nonce() } else { String::new() };
+        let authenticator = server.core().authenticator();
+        let nonce = if authenticator.needs_nonce() { server.core().nonce() } else { String::new() };
         let mut client = Client {
             server,
             limits: Limits {
@@ -235,11 +235,6 @@ impl Client {
     /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.login.options.protocol >= 1 && self.shared.had_first_pong()
-    }
-
-    /// Whether it understands asynchronous INFO at all.
-    pub fn knows_async_info(&self) -> bool {
-        self.login.options.protocol >= 1
     }
 
     /// Closes the connection; the first reason counts.
@@ -495,7 +490,7 @@ impl Client {
                 server.write_info(io.reply(), &self.shared, &mut |info| {
                     info.connect_info = true;
                     info.remote_account.clone_from(&account.name);
-                    info.acc_is_sys = server.is_system_account(account);
+                    info.acc_is_sys = server.core().is_system_account(account);
                     info.max_payload = i32::try_from(max_payload).unwrap_or(-1);
                 });
             }
@@ -564,7 +559,7 @@ impl Client {
         if settings.max_subscription_tokens > 0 {
             let tokens = 1 + memchr::memchr_iter(b'.', subject).count();
             if tokens > settings.max_subscription_tokens {
-                let s = quote(subject);
+                let s = quote_bytes(subject);
                 self.send_error(
                     io,
                     &format!("Permissions Violation for Subscription to {s}, too many tokens"),
@@ -616,15 +611,15 @@ impl Client {
         for (exporter, shadow) in shadows(&self.account, sub, imports) {
             self.shared.debug(format_args!(
                 "Creating import subscription on {} from account {}",
-                quote(shadow.subject()),
-                quote(exporter.name.as_bytes())
+                quote_bytes(shadow.subject()),
+                quote(&exporter.name)
             ));
             if exporter.subscribe(&shadow).is_ok() {
                 self.shared.remember_shadow(sub, shadow);
             } else {
                 self.shared.error(format_args!(
                     "Could not add shadow import subscription for account {}",
-                    quote(exporter.name.as_bytes())
+                    quote(&exporter.name)
                 ));
             }
         }
@@ -659,9 +654,9 @@ impl Client {
 
     #[cold]
     fn subscribe_violation(&self, io: &mut Io<'_>, raw: &[u8], queue: Option<&[u8]>, sid: &[u8]) {
-        let (subject, sid) = (quote(raw), String::from_utf8_lossy(sid));
+        let (subject, sid) = (quote_bytes(raw), String::from_utf8_lossy(sid));
         let error = format!("Permissions Violation for Subscription to {subject}");
-        match queue.map(quote) {
+        match queue.map(quote_bytes) {
             None => {
                 self.send_error(io, &error);
                 self.shared.error_about(
@@ -910,7 +905,7 @@ impl Client {
 
     #[cold]
     fn reply_violation(&self, io: &mut Io<'_>, reply: &[u8]) {
-        let reply = quote(reply);
+        let reply = quote_bytes(reply);
         self.send_error(io, &format!("Permissions Violation for Publish with Reply of {reply}"));
         self.shared.error(format_args!("Publish Violation - Reply {reply}"));
     }
@@ -924,7 +919,7 @@ impl Client {
 
     #[cold]
     fn publish_violation(&self, io: &mut Io<'_>, raw: &[u8]) {
-        let subject = quote(raw);
+        let subject = quote_bytes(raw);
         self.send_error(io, &format!("Permissions Violation for Publish to {subject}"));
         self.shared.error_about(raw, format_args!("Publish Violation - Subject {subject}"));
     }

@@ -16,6 +16,7 @@ use crate::core::account::Account;
 use crate::core::account::interest::Follower;
 use crate::core::delivery::Kind;
 use crate::core::peers::{LinkLimits, LinkLog};
+use crate::core::server::ServerCore;
 use crate::core::subscription::Subscription;
 use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
@@ -37,7 +38,7 @@ const RESEND_MS: u64 = 5;
 const MAX_HELD_ROUNDS: u32 = 32;
 
 /// A subscription as the engines see it.
-pub fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
+pub(crate) fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
     let (subject, queue) = (subscription.subject(), subscription.queue());
     Subscribed { subject, queue, origin: subscription.origin() }
 }
@@ -80,7 +81,7 @@ impl ChangedAccounts {
 }
 
 /// Tracks which interest one connection has yet to send.
-pub struct InterestSender {
+pub(crate) struct InterestSender {
     changed: Arc<ChangedAccounts>,
     limits: LinkLimits,
     log: LinkLog,
@@ -99,13 +100,13 @@ pub struct InterestSender {
 
 impl InterestSender {
     /// Creates the state of a connection that follows no account yet.
-    pub fn new(link: &LinkState, egress: Arc<Egress>) -> InterestSender {
+    pub(crate) fn new(link: &LinkState, egress: Arc<Egress>) -> InterestSender {
         let (server, reactor) = (&link.server, link.reactor);
         let changed =
             ChangedAccounts { accounts: Mutex::default(), server: server.clone(), reactor, egress };
         InterestSender {
             changed: Arc::new(changed),
-            limits: LinkLimits::new(server),
+            limits: LinkLimits::new(server.core()),
             log: link.log.clone(),
             sends_weights: link.kind() != Kind::Gateway,
             followed: HashMap::new(),
@@ -117,10 +118,10 @@ impl InterestSender {
     }
 
     /// Starts sending the interest of an account. Returns `false` if it is already followed.
-    pub fn follow(&mut self, account: &Arc<Account>) -> bool {
+    pub(crate) fn follow(&mut self, account: &Arc<Account>) -> bool {
         if !account.definition().service_exports.is_empty() {
             // The first request must not overtake the interest in its reply.
-            account.responses(self.changed.server.random_below(u64::MAX));
+            account.responses(self.changed.server.core().random_below(u64::MAX));
         }
         if self.followed.contains_key(&account.id) {
             return false;
@@ -134,9 +135,9 @@ impl InterestSender {
 
     /// Follows those of the server's accounts that are wanted, and no others. Calls `begins` for each that is
     /// new.
-    pub fn follow_all(
+    pub(crate) fn follow_all(
         &mut self,
-        server: &ServerConnections,
+        server: &ServerCore,
         wanted: impl Fn(&Account) -> bool,
         mut begins: impl FnMut(&Account),
     ) {
@@ -157,7 +158,7 @@ impl InterestSender {
 
     /// Withdraws all sent interest of the accounts that are not `wanted`, and stops following them. `say` appends
     /// the line for one subscription.
-    pub fn retract(
+    pub(crate) fn retract(
         &mut self,
         wanted: impl Fn(&Account) -> bool,
         mut say: impl FnMut(&Account, &Arc<Subscription>),
@@ -176,7 +177,7 @@ impl InterestSender {
     }
 
     /// Schedules all interest to be resent, for a peer that may have rejected some of it.
-    pub fn repeat(&mut self) {
+    pub(crate) fn repeat(&mut self) {
         for (id, (account, follower)) in &self.followed {
             account.read_interest_again(follower);
             self.repeated.insert(*id);
@@ -187,7 +188,7 @@ impl InterestSender {
     /// Sends one batch of interest changes and schedules the rest. `say` appends the line for a change and returns
     /// whether the peer now knows the subscription. Its last argument is `true` during a resend, see
     /// [`InterestSender::repeat`].
-    pub fn notify(
+    pub(crate) fn notify(
         &mut self,
         io: &mut Io<'_>,
         mut say: impl FnMut(&mut Vec<u8>, &Account, Change<'_, Arc<Subscription>>, bool) -> bool,
@@ -248,7 +249,7 @@ impl InterestSender {
     }
 
     /// Stops following all accounts.
-    pub fn end(self) {
+    pub(crate) fn end(self) {
         for (account, follower) in self.followed.into_values() {
             account.unfollow(follower);
         }

@@ -1,9 +1,10 @@
 //! Connections to other servers. The engines in `cluster::links` make the protocol decisions; this module provides
 //! their sockets, threads and clocks.
 //!
-//! - [`route::manager`](mod@cluster): all routes of this server, and the thread that dials them;
+//! - [`route::manager`]: all routes of this server, and the thread that dials them;
 //! - [`route::connection`]: one route on its reactor;
 //! - [`state`]: code that all kinds of link share;
+//! - [`input`]: their read loop;
 //! - [`gateway::manager`]: all gateways of this server;
 //! - [`gateway::connection`]: one gateway connection on its reactor;
 //! - [`leafnode::manager`]: all leafnode connections of this server;
@@ -15,17 +16,18 @@
 //! - [`tls`]: TLS between servers;
 //! - [`traced`]: message tracing.
 
-pub mod dial;
-pub mod gateway;
-pub mod interest;
-pub mod leafnode;
-pub mod proxy;
-pub mod remote;
-pub mod route;
+pub(crate) mod dial;
+pub(crate) mod gateway;
+mod input;
+pub(crate) mod interest;
+pub(crate) mod leafnode;
+pub(crate) mod proxy;
+pub(crate) mod remote;
+pub(crate) mod route;
 pub mod s2;
-pub mod state;
-pub mod tls;
-pub mod traced;
+pub(crate) mod state;
+pub(crate) mod tls;
+pub(crate) mod traced;
 
 pub use gateway::manager::Gateways;
 pub use leafnode::manager::Leafnodes;

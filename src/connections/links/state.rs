@@ -12,15 +12,17 @@ use crate::connections::server::ServerConnections;
 use crate::core::account::{Account, TrafficBatch};
 use crate::core::auth::password::Check;
 use crate::core::delivery::{Fanout, Kind};
-use crate::core::peers::link::Link;
-use crate::core::peers::{LinkLog, compression};
+use crate::core::peers::filter::Filter;
+use crate::core::peers::link::{Link, Shown};
+use crate::core::peers::{LinkLimits, LinkLog, compression};
 use cluster::links::Reason;
 use cluster::links::compression::{AutoLevel, Mode};
 use cluster::links::heartbeat::{Beat, Heartbeat};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, DeadlineAction, Io, Recovery};
 use parser::encode;
-use parser::link::ParseError;
+use parser::line::link_control_line_limit;
+use parser::link::{LinkKind, ParseError, Parser, Rules};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,21 +31,21 @@ use std::time::Duration;
 use std::time::Instant;
 
 /// A ping may be due.
-pub const TIMER_PING: u8 = 1;
+pub(crate) const TIMER_PING: u8 = 1;
 /// The handshake has timed out.
-pub const TIMER_HANDSHAKE: u8 = 2;
+pub(crate) const TIMER_HANDSHAKE: u8 = 2;
 /// More interest can be sent to the peer.
-pub const TIMER_SEND_INTEREST: u8 = 3;
+pub(crate) const TIMER_SEND_INTEREST: u8 = 3;
 
 /// The TLS handshake has timed out.
-pub const TIMER_TLS: u8 = 7;
+pub(crate) const TIMER_TLS: u8 = 7;
 
 /// Timeout of the whole handshake, unless another one is configured.
-pub const HANDSHAKE: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
 
 /// Accumulates the traffic of one account during a read, to avoid updating shared counters for each message.
 #[derive(Default)]
-pub struct AccountTraffic {
+pub(crate) struct AccountTraffic {
     account: Option<(Arc<Account>, TrafficBatch)>,
     /// Deliveries to clients of all accounts.
     delivered: TrafficBatch,
@@ -52,7 +54,7 @@ pub struct AccountTraffic {
 impl AccountTraffic {
     /// Counts a message of `bytes` bytes. Call it before the delivery, which counts for that account too.
     #[inline]
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         fanout: &mut Fanout,
         link: &LinkState,
@@ -70,9 +72,9 @@ impl AccountTraffic {
     }
 
     /// Adds the accumulated traffic to the shared counters, at the end of a read.
-    pub fn settle(&mut self, fanout: &mut Fanout, link: &LinkState) {
+    pub(crate) fn settle(&mut self, fanout: &mut Fanout, link: &LinkState) {
         self.settle_account(fanout, link);
-        link.server.stats.client_traffic.add(&std::mem::take(&mut self.delivered));
+        link.server.core().stats.client_traffic.add(&std::mem::take(&mut self.delivered));
     }
 
     fn settle_account(&mut self, fanout: &mut Fanout, link: &LinkState) {
@@ -89,7 +91,7 @@ impl AccountTraffic {
 
 /// Returns the login timeout for a configured value. The reference's defaults are replaced: they are too short when
 /// all peers reconnect at once.
-pub fn login_time(configured: Duration) -> Duration {
+pub(crate) fn login_time(configured: Duration) -> Duration {
     const DEFAULTS: [Duration; 3] =
         [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(3)];
     if DEFAULTS.contains(&configured) { HANDSHAKE } else { configured }
@@ -106,6 +108,9 @@ pub struct LinkState {
     /// The other end of the socket.
     pub peer: SocketAddr,
     kind: Kind,
+    pub(super) parser: Parser,
+    /// What the peer may send at present.
+    pub rules: Rules,
     /// Its lines in the log.
     pub log: LinkLog,
     /// The host and port that were dialed, as the configuration or a peer names them.
@@ -136,7 +141,7 @@ pub struct LinkState {
 }
 
 /// Maps an engine's close reason to a `ClosedState`.
-pub fn closed_state(reason: Reason) -> ClosedState {
+pub(crate) fn closed_state(reason: Reason) -> ClosedState {
     match reason {
         Reason::DuplicateRoute => ClosedState::DuplicateRoute,
         Reason::WrongPort => ClosedState::WrongPort,
@@ -152,7 +157,7 @@ pub fn closed_state(reason: Reason) -> ClosedState {
 }
 
 /// Converts a duration to the milliseconds that timers take.
-pub fn millis(time: Duration) -> u64 {
+pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 4)
 }
 
@@ -165,14 +170,17 @@ impl LinkState {
         peer: SocketAddr,
         kind: Kind,
         (interval, max): (Duration, i64),
+        is_accepted: bool,
     ) -> LinkState {
-        let id = server.next_cid();
-        let named = match kind {
-            Kind::Gateway => ConnectionKind::Gateway,
-            Kind::Leaf => ConnectionKind::Leaf,
-            _ => ConnectionKind::Router,
+        let id = server.core().next_cid();
+        let (named, syntax) = match kind {
+            Kind::Gateway => (ConnectionKind::Gateway, LinkKind::Gateway),
+            Kind::Leaf => (ConnectionKind::Leaf, LinkKind::Leaf),
+            _ => (ConnectionKind::Router, LinkKind::Route),
         };
-        let share = server.random_below(1000) as f64 / 1000.0;
+        let line = u32::try_from(server.core().options().max_control_line).unwrap_or(0);
+        let rules = Rules::new(syntax, link_control_line_limit(line));
+        let share = server.core().random_below(1000) as f64 / 1000.0;
         let max = u32::try_from(max).unwrap_or(0);
         LinkState {
             log: LinkLog::new(server.core().clone(), ConnectionLabel::new(named, peer, None, id)),
@@ -181,6 +189,8 @@ impl LinkState {
             id,
             peer,
             kind,
+            parser: Parser::new(),
+            rules: Rules { connect_pending: is_accepted, ..rules },
             host: None,
             heart: Heartbeat::new(interval, max, share, Duration::ZERO),
             started: Instant::now(),
@@ -295,13 +305,6 @@ impl LinkState {
         }
     }
 
-    /// Closes a connection whose TLS handshake takes too long.
-    pub fn tls_overdue(&mut self, io: &mut Io<'_>) {
-        if self.secured.is_none() {
-            self.tls_failed(io, &Failure::timeout().text);
-        }
-    }
-
     /// Closes the connection if `tls` pins keys and the peer's key is not among them.
     pub fn check_pins(&mut self, io: &mut Io<'_>, tls: Option<Arc<LinkTls>>) {
         if tls.zip(self.secured.as_ref()).is_some_and(|(tls, state)| !tls.accepts_key(state)) {
@@ -317,11 +320,45 @@ impl LinkState {
         io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.limiter.min(HANDSHAKE), login_time)));
     }
 
+    /// Describes the connection to other threads, without anything that its kind negotiates.
+    pub fn new_link(&self, io: &Io<'_>, shown: Shown) -> Link {
+        Link {
+            log: self.log.clone(),
+            limits: LinkLimits::new(self.server.core()),
+            kind: self.kind,
+            id: self.id,
+            reactor: self.reactor,
+            egress: io.egress().clone(),
+            headers: false,
+            traces: false,
+            one_account: false,
+            takes_origins: false,
+            hub: false,
+            cluster: Box::default(),
+            reply_prefix: Box::default(),
+            filter: Filter::default(),
+            name_hash: String::new(),
+            peer: None,
+            responses: None,
+            shown,
+        }
+    }
+
+    /// Handles an expired timer that all kinds of link have.
+    pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
+        match kind {
+            TIMER_HANDSHAKE => self.handshake_overdue(io, self.rules.connect_pending),
+            TIMER_TLS if self.secured.is_none() => self.tls_failed(io, &Failure::timeout().text),
+            TIMER_PING if self.link.is_some() => self.beat(io),
+            _ => {}
+        }
+    }
+
     /// Registers the link with the server and starts pinging.
     pub fn register(&mut self, io: &mut Io<'_>, link: &Arc<Link>) {
         // The handshake took about one round trip, which is all that is known until the first PONG.
         link.shown.set_round_trip(self.heart.round_trip().unwrap_or(self.started.elapsed()));
-        self.server.links.add(link.clone());
+        self.server.core().links.add(link.clone());
         self.link = Some(link.clone());
         self.input_budget.set(u64::MAX);
         self.start_pings(io);
@@ -403,7 +440,7 @@ impl LinkState {
                 self.send(io, encode::PING);
             }
             Beat::Stale => {
-                self.server.stats.stale_connections.count(self.kind);
+                self.server.core().stats.stale_connections.count(self.kind);
                 self.log(Level::Debug, format_args!("Stale Client Connection - Closing"));
                 self.send_error(io, "Stale Connection");
                 return self.close(io, ClosedState::StaleConnection);
@@ -436,8 +473,8 @@ impl LinkState {
             Check::Slow(hashed) => hashed,
         };
         let (server, reactor, token) = (self.server.clone(), self.reactor, io.egress().token());
-        let notify = move |notice| server.notify(reactor, token, notice);
-        self.server.hash_pool.check_peer(
+        let notify = move |notice| server.core().notify(reactor, token, notice);
+        self.server.core().hash_pool.check_peer(
             self.peer.ip(),
             self.id,
             io.egress().clone(),
@@ -457,7 +494,7 @@ impl LinkState {
 
     /// Counts the traffic of one read and records the peer's current number of subscriptions.
     pub fn count(&self, received: &TrafficBatch, subscriptions: usize) {
-        self.server.stats.link_traffic.add(received);
+        self.server.core().stats.link_traffic.add(received);
         if let Some(link) = &self.link {
             let shown = &link.shown;
             shown.active();
@@ -509,12 +546,17 @@ impl LinkState {
         bytes: usize,
         chunks: usize,
         progress: bool,
-        configured: WriteTimeout,
     ) -> DeadlineAction {
+        let options = self.server.core().options();
+        let configured = match self.kind {
+            Kind::Gateway => options.gateway.write_timeout,
+            Kind::Leaf => options.leafnode.write_timeout,
+            _ => options.cluster.write_timeout,
+        };
         let state = if std::mem::replace(&mut self.is_slow, true) {
             "State"
         } else {
-            self.server.stats.slow_consumers.count(self.kind);
+            self.server.core().stats.slow_consumers.count(self.kind);
             "Detected"
         };
         self.log(
@@ -562,7 +604,7 @@ impl LinkState {
             Cause::SlowConsumerPending => ClosedState::SlowConsumerPendingBytes,
             Cause::SlowConsumerDeadline { .. } => ClosedState::SlowConsumerWriteDeadline,
         });
-        self.server.hash_pool.forget(self.peer.ip(), self.id);
+        self.server.core().hash_pool.forget(self.peer.ip(), self.id);
         let link = self.link.take();
         let name = link.as_ref().map_or("", |link| &link.shown.server_name);
         let remote = match (name, &self.host) {
@@ -573,7 +615,7 @@ impl LinkState {
         let (title, text) = (self.title(), reason.text());
         self.log(Level::Notice, format_args!("{title} connection closed: {text}{remote}"));
         if let Some(link) = link {
-            self.server.links.remove(link.id);
+            self.server.core().links.remove(link.id);
         }
         self.server.reactors.release(self.reactor);
         reason

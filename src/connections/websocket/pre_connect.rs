@@ -3,6 +3,7 @@
 
 use super::Port;
 use super::upgrade::{Protocol, Refusal, Upgrade};
+use crate::base::http::head::head_len;
 use crate::base::process::errno::connection_error;
 use crate::base::tls::TlsState;
 use crate::base::tls::failure::Failure;
@@ -79,7 +80,7 @@ impl PreConnect {
             deadline: io.now,
             server,
         };
-        if opening.server.settings().proxy_protocol {
+        if opening.server.core().settings().proxy_protocol {
             opening.enter(io, Stage::Proxy(proxy::Decoder::new()), PROXY_TIMEOUT_MS);
         } else {
             opening.greet(io);
@@ -102,7 +103,7 @@ impl PreConnect {
 
     /// Logs an error with the prefix that the reference's HTTP server uses.
     fn report(&self, text: fmt::Arguments<'_>) {
-        self.server.log.errorf(format_args!("websocket: {text}"));
+        self.server.core().log.errorf(format_args!("websocket: {text}"));
     }
 
     fn handshake_failed(&self, reason: &str) {
@@ -118,7 +119,7 @@ impl PreConnect {
 
     fn say_refused(&self, reason: &str) {
         let peer = self.peer;
-        self.server.log.errorf(format_args!("{peer} - websocket handshake error: {reason}"));
+        self.server.core().log.errorf(format_args!("{peer} - websocket handshake error: {reason}"));
     }
 
     /// Handles received bytes. Returns an [`Upgrade`] once the request is accepted.
@@ -144,7 +145,7 @@ impl PreConnect {
         match self.stage {
             Stage::Sniff => (Taken { used: pos, ..self.sniff(io, rest) }, None),
             Stage::Request(searched) => {
-                let Some(end) = head_end(rest, searched) else {
+                let Some(end) = head_len(rest, searched) else {
                     self.stage = Stage::Request(rest.len());
                     if rest.len() > MAX_HEAD_BYTES {
                         self.refuse(io, &Refusal::too_large());
@@ -162,6 +163,7 @@ impl PreConnect {
     fn warn_proxy(&self, error: &str) {
         let peer = self.peer;
         self.server
+            .core()
             .log
             .warnf(format_args!("Error reading PROXY protocol header from {peer}: {error}"));
     }
@@ -226,7 +228,10 @@ impl PreConnect {
         if upgrade.protocol == Protocol::Leafnode && acceptor.is_none() {
             // As the reference does, accept the upgrade and only then close for lack of a leafnode port.
             io.reply().extend_from_slice(&upgrade.response);
-            self.server.log.errorf(format_args!("Not configured to accept leaf node connections"));
+            self.server
+                .core()
+                .log
+                .errorf(format_args!("Not configured to accept leaf node connections"));
             self.stage = Stage::Refused;
             io.close(true);
             return None;
@@ -274,13 +279,4 @@ impl PreConnect {
         }
         self.server.reactors.release(self.reactor);
     }
-}
-
-/// Returns the length of a complete request head, including its empty line. The first `searched` bytes are known
-/// not to contain the end.
-fn head_end(bytes: &[u8], searched: usize) -> Option<usize> {
-    const END: &[u8] = b"\r\n\r\n";
-    let from = searched.saturating_sub(END.len() - 1);
-    let at = memchr::memmem::find(bytes.get(from..)?, END)?;
-    Some(from + at + END.len())
 }

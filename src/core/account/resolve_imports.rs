@@ -17,7 +17,7 @@ use ::sublist::subject::{
     is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide,
 };
 use ::sublist::transform::transform_untokenize;
-use parser::compat::quote::quote;
+use parser::compat::quote::{quote, quote_bytes};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -83,7 +83,7 @@ pub trait Activations {
 }
 
 /// Without operators there are no activations.
-pub struct NoActivations;
+pub(crate) struct NoActivations;
 
 impl Activations for NoActivations {
     fn accept(&self, _: &Activated<'_>) -> bool {
@@ -93,7 +93,7 @@ impl Activations for NoActivations {
 
 /// The result of linking one account.
 #[derive(Default)]
-pub struct Linked {
+pub(crate) struct Linked {
     /// The imports that could not be made.
     pub unlinked: Vec<Unlinked>,
     /// Its stream imports changed, so shadow subscriptions must be renewed.
@@ -420,9 +420,9 @@ fn service(
         return Err(format!(
             "duplicate service import subject {}, previously used in import for account {}, \
              subject {}",
-            quote(here),
-            quote(exporter.name.as_bytes()),
-            quote(&duplicate.to)
+            quote_bytes(here),
+            quote(&exporter.name),
+            quote_bytes(&duplicate.to)
         ));
     }
     Ok(export.clone())

@@ -25,7 +25,7 @@ const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 const MAX_WAITING: usize = 4096;
 
 /// Called when a fetch has ended, successfully or not.
-pub type Waiter = Box<dyn FnOnce() + Send>;
+pub(crate) type Waiter = Box<dyn FnOnce() + Send>;
 
 /// The cached signing keys of one provider.
 pub struct KeyCache {
@@ -158,7 +158,8 @@ fn get(source: &KeySource, url: &str) -> Result<Vec<u8>, String> {
         timeout: FETCH_TIMEOUT,
         max_response_bytes: MAX_DOCUMENT_BYTES,
     };
-    let response = http::client::send_only(&request, tls.as_ref(), is_secure_url)?;
+    let response = http::client::send_only(&request, tls.as_ref(), is_secure_url)
+        .map_err(|e| e.to_string())?;
     if response.status != 200 {
         return Err(format!("the provider answered with status {}", response.status));
     }

@@ -1,21 +1,22 @@
 //! `/raftz`: this server's members of RAFT groups.
 
 use super::jetstream::running;
-use crate::base::format::{GoDuration, is_default};
+use crate::base::format::is_default;
 use crate::services::server::ServerServices;
 use cluster::raft::State;
 use cluster::shard::{GroupReport, PeerReport};
 use jetstream::types::StreamState;
 use jetstream::util::time::Timestamp;
+use parser::compat::duration::GoDuration;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// The document: groups by account and name.
-pub type Raftz = BTreeMap<String, BTreeMap<String, Group>>;
+pub(crate) type Raftz = BTreeMap<String, BTreeMap<String, Group>>;
 
 /// This server's member of one group.
 #[derive(Debug, Serialize)]
-pub struct Group {
+pub(crate) struct Group {
     id: String,
     state: &'static str,
     size: u32,
@@ -64,7 +65,7 @@ struct Peer {
 }
 
 /// The role of a member as `/raftz` and the metrics name it.
-pub fn state_name(state: State) -> &'static str {
+pub(crate) fn state_name(state: State) -> &'static str {
     match state {
         State::Follower => "FOLLOWER",
         State::Candidate => "CANDIDATE",
@@ -117,9 +118,9 @@ impl From<GroupReport> for Group {
 
 /// The groups of an account, or the one named `group`. An empty account is the system account, which has the meta
 /// group. `None` where JetStream is not clustered or does not answer.
-pub fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
+pub(crate) fn raftz(server: &ServerServices, account: &str, group: &str) -> Option<Raftz> {
     let account = match account {
-        "" => server.system_account()?.name.clone(),
+        "" => server.core().system_account()?.name.clone(),
         name => name.to_owned(),
     };
     let group = group.to_owned();

@@ -14,6 +14,7 @@ use crate::base::process::limits;
 use crate::base::tls::failure::Failure;
 use crate::base::tls::plain_http::{HTTP_VERB_BYTES, NOT_HTTPS, is_plain_http};
 use crate::base::tls::verifier::{self, Refusal};
+use crate::core::server::ServerCore;
 use crate::services::server::ServerServices;
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Reactor, Sender,
@@ -48,42 +49,24 @@ const TIMER_RESUME: u8 = 2;
 const TIMER_LINGER: u8 = 3;
 
 /// Why monitoring could not be started; the text is what the reference prints.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
     /// Both ports are configured.
+    #[error("Can't start monitoring: can't specify both HTTP ({0}) and HTTPs ({1}) ports")]
     BothPorts(i64, i64),
     /// HTTPS without a certificate.
+    #[error("Can't start monitoring: TLS cert and key required for HTTPS")]
     NoCertificate,
     /// The port could not be listened on.
+    #[error("Can't start monitoring: can't listen to the monitor port: {0}")]
     Listen(ListenError),
     /// The system refused a poll or a thread.
-    System(io::Error),
-}
-
-impl std::fmt::Display for MonitorError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Can't start monitoring: ")?;
-        match self {
-            MonitorError::BothPorts(http, https) => {
-                write!(f, "can't specify both HTTP ({http}) and HTTPs ({https}) ports")
-            }
-            MonitorError::NoCertificate => f.write_str("TLS cert and key required for HTTPS"),
-            MonitorError::Listen(e) => write!(f, "can't listen to the monitor port: {e}"),
-            MonitorError::System(e) => write!(f, "{e}"),
-        }
-    }
-}
-
-impl std::error::Error for MonitorError {}
-
-impl From<io::Error> for MonitorError {
-    fn from(e: io::Error) -> MonitorError {
-        MonitorError::System(e)
-    }
+    #[error("Can't start monitoring: {0}")]
+    System(#[from] io::Error),
 }
 
 /// A message to the monitoring thread.
-pub enum Message {
+pub(crate) enum Message {
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     Stepped(Token, Handshake, Refusal),
     /// The rendered response for a connection.
@@ -110,14 +93,18 @@ impl Port {
 ///
 /// # Errors
 /// See [`MonitorError`].
-pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
-    let options = server.options();
+pub(crate) fn start(
+    server: &Arc<ServerServices>,
+) -> Result<Option<(Port, JoinHandle<()>)>, MonitorError> {
+    let options = server.core().options();
     let (http, https) = (options.http_port, options.https_port);
     match (http.is_set(), https.is_set()) {
         (true, true) => {
             return Err(MonitorError::BothPorts(http.configured(), https.configured()));
         }
-        (false, true) if server.tls().is_none() => return Err(MonitorError::NoCertificate),
+        (false, true) if server.connections().tls().is_none() => {
+            return Err(MonitorError::NoCertificate);
+        }
         (false, false) => return Ok(None),
         _ => {}
     }
@@ -126,7 +113,7 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()
     let (listener, address) = listen(&options.http_host, port).map_err(MonitorError::Listen)?;
     let at = host_port(&options.http_host, address.port());
     let (level, line) = banner::listening(banner::Listener::Monitor { tls: secure }, &at);
-    server.log.at_level(level, format_args!("{line}"));
+    server.core().log.at_level(level, format_args!("{line}"));
     let mut reactor = Reactor::<MonitorService>::new(Arc::new(Slots::default()))?;
     reactor.core().keep_descriptors(limits::kept_descriptors().1);
     reactor.core().listen(LISTENER, TcpListener::from_std(listener))?;
@@ -138,7 +125,7 @@ pub fn start(server: &Arc<ServerServices>) -> Result<Option<(Port, JoinHandle<()
         MonitorService { server: server.clone(), secure, sender, render_threads, turns };
     let thread = std::thread::Builder::new().name("monitor".into()).spawn(move || {
         if let Err(e) = reactor.run(&mut service) {
-            service.server.log.errorf(format_args!("monitoring: {}", error_text(&e)));
+            service.server.core().log.errorf(format_args!("monitoring: {}", error_text(&e)));
         }
     })?;
     Ok(Some((port, thread)))
@@ -195,7 +182,7 @@ impl Turns {
 }
 
 /// A connection to the monitoring port.
-pub struct Peer {
+pub(crate) struct Peer {
     address: SocketAddr,
     http: HttpConnection,
     phase: Phase,
@@ -211,14 +198,14 @@ impl Peer {
         let mut taken = Taken { used: 0, wanted: HTTP_VERB_BYTES, more: false, secure: false };
         let Some(is_plain) = is_plain_http(bytes) else { return taken };
         if is_plain {
-            self.report(server, "client sent an HTTP request to an HTTPS server");
+            self.report(server.core(), "client sent an HTTP request to an HTTPS server");
             io.reply().extend_from_slice(NOT_HTTPS);
             self.phase = Phase::Refusal;
             self.end(io);
             taken.used = bytes.len();
             return taken;
         }
-        match server.tls().map(|tls| tls.session_for_monitoring()) {
+        match server.connections().tls().map(|tls| tls.session_for_monitoring()) {
             Some(Ok(made)) => {
                 if made.may_wait {
                     io.start_tls_elsewhere(made.session);
@@ -229,7 +216,7 @@ impl Peer {
                 taken.secure = true;
             }
             Some(Err(e)) => {
-                self.report(server, &e);
+                self.report(server.core(), &e);
                 io.close(false);
             }
             // A reload has switched TLS off.
@@ -238,7 +225,7 @@ impl Peer {
         taken
     }
 
-    fn report(&self, server: &ServerServices, reason: &str) {
+    fn report(&self, server: &ServerCore, reason: &str) {
         let at = self.address;
         server.log.errorf(format_args!("monitoring: TLS handshake error from {at}: {reason}"));
     }
@@ -315,7 +302,7 @@ impl Peer {
 }
 
 /// The monitoring port's part of the server.
-pub struct MonitorService {
+pub(crate) struct MonitorService {
     server: Arc<ServerServices>,
     /// Connections are encrypted.
     secure: bool,
@@ -353,12 +340,12 @@ impl Service for MonitorService {
             peer
         });
         if let Err(e) = made {
-            self.server.log.errorf(format_args!("monitoring: {}", error_text(&e)));
+            self.server.core().log.errorf(format_args!("monitoring: {}", error_text(&e)));
         }
     }
 
     fn accept_failed(&mut self, _listener: ListenerId, error: &io::Error, pause: Duration) {
-        self.server.log.errorf(format_args!(
+        self.server.core().log.errorf(format_args!(
             "monitoring: Accept error: {}; retrying in {}ms",
             error_text(error),
             pause.as_millis()
@@ -386,11 +373,12 @@ impl Service for MonitorService {
 
     fn handshake(&mut self, token: Token, handshake: Handshake) {
         let sender = self.sender.clone();
-        let stepped = self.server.ocsp.step_handshake(handshake, move |handshake, refusal| {
-            sender.send(Message::Stepped(token, handshake, refusal));
-        });
+        let stepped =
+            self.server.connections().ocsp.step_handshake(handshake, move |handshake, refusal| {
+                sender.send(Message::Stepped(token, handshake, refusal));
+            });
         if let Err(e) = stepped {
-            self.server.log.errorf(format_args!("No thread for handshakes: {e}"));
+            self.server.core().log.errorf(format_args!("No thread for handshakes: {e}"));
         }
     }
 
@@ -442,10 +430,10 @@ impl Service for MonitorService {
                 Cause::Tls { error, greeted } => Failure::session(error, *greeted),
                 Cause::Eof => Failure::end(),
                 Cause::Read(e) => Failure::socket("read", io.local_address(), peer.address, e),
-                Cause::Requested if !self.server.is_shutting_down() => Failure::timeout(),
+                Cause::Requested if !self.server.core().is_shutting_down() => Failure::timeout(),
                 _ => return,
             };
-            peer.report(&self.server, &failure.text);
+            peer.report(self.server.core(), &failure.text);
         }
     }
 

@@ -5,20 +5,19 @@
 //! the profiles that are instant snapshots.
 
 mod builder;
-pub mod runtime_profiles;
+pub(crate) mod runtime_profiles;
 mod sampler;
-pub mod service;
+pub(crate) mod service;
 
 use builder::ProfileBuilder;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use pprof::protos::Message as _;
 use sampler::{FREQUENCY, Sampler};
 use std::io::Write as _;
 use std::time::SystemTime;
 
 /// A profile that is being made. There is one at a time.
-pub struct CpuProfile {
+pub(crate) struct CpuProfile {
     sampler: Sampler,
     begun: SystemTime,
 }
@@ -28,7 +27,7 @@ impl CpuProfile {
     ///
     /// # Errors
     /// When another profile is being made, or the system does not let it take samples.
-    pub fn start() -> Result<CpuProfile, String> {
+    pub(crate) fn start() -> Result<CpuProfile, String> {
         Ok(CpuProfile { sampler: Sampler::start()?, begun: SystemTime::now() })
     }
 
@@ -36,8 +35,8 @@ impl CpuProfile {
     ///
     /// # Errors
     /// When it cannot be compressed.
-    pub fn finish(self) -> Result<Vec<u8>, String> {
-        const NANOS: i64 = 1_000_000_000 / FREQUENCY;
+    pub(crate) fn finish(self) -> Result<Vec<u8>, String> {
+        const NANOS: u64 = 1_000_000_000 / FREQUENCY.unsigned_abs();
         let samples = self.sampler.finish();
         let taken = self.begun.elapsed().unwrap_or_default();
         let mut builder = ProfileBuilder::default();
@@ -47,8 +46,8 @@ impl CpuProfile {
             let name = std::fs::read_to_string(format!("/proc/self/task/{}/comm", stack.thread));
             // A thread that has ended is named by its id.
             let name = name.unwrap_or_else(|_| stack.thread.to_string());
-            let value = vec![count, count.saturating_mul(NANOS)];
-            builder.sample_of_thread(name.trim_end(), &stack.frames, value);
+            let values = [count, count.saturating_mul(NANOS)];
+            builder.sample_of_thread(name.trim_end(), &stack.frames, &values);
         }
         let profile = builder.finish(self.begun, taken);
         // Free the program's symbol table, which takes some hundred megabytes.
@@ -57,8 +56,8 @@ impl CpuProfile {
     }
 }
 
-fn compressed(profile: &pprof::protos::Profile) -> Result<Vec<u8>, String> {
+fn compressed(profile: &[u8]) -> Result<Vec<u8>, String> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let written = encoder.write_all(&profile.encode_to_vec());
+    let written = encoder.write_all(profile);
     written.and_then(|()| encoder.finish()).map_err(|e| e.to_string())
 }

@@ -16,14 +16,14 @@
 //! disconnect events, answers requests and announces its shutdown. It omits only what would make other servers
 //! think that it is back.
 
-pub mod events;
+pub(crate) mod events;
 mod heartbeat;
-pub mod ocsp;
+pub(crate) mod ocsp;
 mod outgoing;
 mod remote_servers;
-pub mod requests;
-pub mod services;
-pub mod stats;
+pub(crate) mod requests;
+pub(crate) mod services;
+pub(crate) mod stats;
 mod subscribers;
 mod thread;
 mod tracing;
@@ -52,7 +52,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant, SystemTime};
 
-pub use outgoing::PendingReply;
+pub(crate) use outgoing::PendingReply;
 
 /// The maximum number of events queued for the thread; more are dropped and counted. The thread drains them faster than
 /// connections can come and go, unless it is starved.
@@ -124,12 +124,17 @@ impl System {
     /// # Errors
     /// The system cannot create a thread.
     pub fn start(server: &Arc<ServerServices>) -> io::Result<Option<Arc<System>>> {
-        let Some(account) = server.system_account() else { return Ok(None) };
+        let Some(account) = server.core().system_account() else { return Ok(None) };
         let inbox = Inbox::new();
         let system = Arc::new(System {
-            client: Client::new(server, crate::core::delivery::Kind::System, account, &inbox),
+            client: Client::new(
+                server.core(),
+                crate::core::delivery::Kind::System,
+                account,
+                &inbox,
+            ),
             inbox: inbox.clone(),
-            log: server.log.clone(),
+            log: server.core().log.clone(),
             waiting: Mutex::default(),
             others: AtomicUsize::new(0),
             dropped: AtomicU64::new(0),
@@ -140,7 +145,7 @@ impl System {
         let (own, services) = (system.clone(), server.clone());
         // Subscribe here, so that the subscriptions exist when the server is ready.
         let interests = services::subscribe(server, &system.client);
-        crate::core::internal::spawn(server, "system", inbox, move |context| {
+        crate::core::internal::spawn(server.core(), "system", inbox, move |context| {
             thread::run(&services, context, &own, interests);
         })?;
         Ok(Some(system))

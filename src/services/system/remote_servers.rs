@@ -8,6 +8,7 @@ use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::events::Events;
 use crate::core::internal::Received;
 use crate::core::latency::PartialLatencies;
+use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -76,7 +77,7 @@ struct SubscriberQuery<'a> {
 
 impl RemoteServers {
     /// Creates the state with no known servers.
-    pub fn new(now: Instant) -> RemoteServers {
+    pub(super) fn new(now: Instant) -> RemoteServers {
         RemoteServers {
             servers: HashMap::new(),
             next_check: now + CHECK_INTERVAL,
@@ -98,7 +99,7 @@ impl RemoteServers {
     }
 
     /// The next deadline.
-    pub fn deadline(&self) -> Instant {
+    pub(super) fn deadline(&self) -> Instant {
         let counts = self.counts.iter().map(|count| count.deadline);
         counts.min().map_or(self.next_check, |at| at.min(self.next_check))
     }
@@ -107,7 +108,7 @@ impl RemoteServers {
 impl SystemThread<'_> {
     /// Records that a server is alive. A new server is sent this server's state at once.
     fn heard_of(&mut self, id: &str) {
-        if id.is_empty() || id == self.server().info().server_id {
+        if id.is_empty() || id == self.server().core().info().server_id {
             return;
         }
         let now = Instant::now();
@@ -119,7 +120,7 @@ impl SystemThread<'_> {
                 self.schedule.forget_last();
                 self.broadcast_stats();
                 // It may have missed earlier connection count events.
-                for account in super::events::accounts_in_use(self.server()) {
+                for account in super::events::accounts_in_use(self.server().core()) {
                     self.system().connections_changed(&account);
                 }
             }
@@ -127,14 +128,14 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's `STATSZ`.
-    pub fn reported_stats(&mut self, message: &Received<'_>) {
+    pub(super) fn reported_stats(&mut self, message: &Received<'_>) {
         if let Ok(told) = serde_json::from_slice::<Stamped>(message.body) {
             self.heard_of(&told.server.id);
         }
     }
 
     /// Handles another server's shutdown or lame duck event.
-    pub fn told_goodbye(&mut self, message: &Received<'_>) {
+    pub(super) fn told_goodbye(&mut self, message: &Received<'_>) {
         if let Ok(told) = serde_json::from_slice::<Named>(message.body) {
             self.forget_server(&told.id);
         }
@@ -143,46 +144,46 @@ impl SystemThread<'_> {
     fn forget_server(&mut self, id: &str) {
         self.others.servers.remove(id);
         self.system().set_others(self.others.servers.len());
-        for account in self.server().accounts() {
+        for account in self.server().core().accounts() {
             account.remote_connections.set(id, Connections::default());
         }
     }
 
     /// Handles another server's connection counts for an account.
-    pub fn reported_connections(&mut self, message: &Received<'_>) {
+    pub(super) fn reported_connections(&mut self, message: &Received<'_>) {
         let Ok(told) = serde_json::from_slice::<ReportedConnections>(message.body) else {
-            let log = &self.server().log;
+            let log = &self.server().core().log;
             return log.errorf(format_args!(
                 "SYSTEM - Error unmarshalling account connection event message"
             ));
         };
         let id = told.server.id;
-        if id.is_empty() || id == self.server().info().server_id {
+        if id.is_empty() || id == self.server().core().info().server_id {
             return;
         }
         // Accounts that nobody here uses are not loaded for this.
-        if let Some(account) = self.server().account(&told.acc) {
+        if let Some(account) = self.server().core().account(&told.acc) {
             let connections = Connections { clients: told.conns, leafnodes: told.leafnodes };
             account.remote_connections.set(&id, connections);
-            self.server().expel_over_limit(&account);
+            self.server().core().expel_over_limit(&account);
         }
         self.heard_of(&id);
     }
 
     /// The account has its first connection here: asks the others how many they have.
-    pub fn request_connections(&mut self, account: &str) {
+    pub(super) fn request_connections(&mut self, account: &str) {
         if account == GLOBAL_ACCOUNT || self.others.servers.is_empty() {
             return;
         }
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.CONNS");
-        let reply = format!("$SYS._INBOX_.{}", self.server().info().server_id);
+        let reply = format!("$SYS._INBOX_.{}", self.server().core().info().server_id);
         let stamp = self.stamp();
         let body = serde_json::json!({ "server": stamp, "acc": account }).to_string();
         self.ask(subject.as_bytes(), reply.as_bytes(), b"", body.as_bytes());
     }
 
     /// Responds with the number of subscribers on all servers; `found` is the local count.
-    pub fn count_everywhere(
+    pub(super) fn count_everywhere(
         &mut self,
         account: &Arc<Account>,
         (subject, queue): (&str, &str),
@@ -197,14 +198,14 @@ impl SystemThread<'_> {
         let queue = data_encoding::BASE64.encode(queue.as_bytes());
         let question = SubscriberQuery { acc: &account.name, subject, queue: &queue };
         // Plain structures in memory always serialise.
-        let body = crate::base::json::to_vec(&question).unwrap_or_default();
+        let body = json_write::to_vec(&question).unwrap_or_default();
         let deadline = Instant::now() + COUNT_TIME;
         self.ask(b"$SYS.REQ.ACCOUNT.NSUBS", inbox.as_bytes(), b"", &body);
         self.others.counts.push(Count { inbox, reply: reply.to_vec(), found, left, deadline });
     }
 
     /// Handles another server's response to a subscriber count request.
-    pub fn replied(&mut self, message: &Received<'_>) {
+    pub(super) fn replied(&mut self, message: &Received<'_>) {
         let counts = &mut self.others.counts;
         let is_it = |count: &Count| count.inbox.as_bytes() == message.subject;
         let Some(at) = counts.iter().position(is_it) else { return };
@@ -219,25 +220,28 @@ impl SystemThread<'_> {
     }
 
     /// Handles the responder's half of a latency measurement whose requestor is local.
-    pub fn reported_latency(&mut self, message: &Received<'_>) {
+    pub(super) fn reported_latency(&mut self, message: &Received<'_>) {
         match self.others.halves.theirs(message.body, Instant::now()) {
             Ok(Some(report)) => self.publish_latency(report),
             Ok(None) => {}
-            Err(e) => self.server().log.errorf(format_args!(
+            Err(e) => self.server().core().log.errorf(format_args!(
                 "SYSTEM - Error unmarshalling remote latency measurement: {e}"
             )),
         }
     }
 
     /// Completes timed-out subscriber counts, and forgets silent servers.
-    pub fn look_after_others(&mut self, now: Instant) {
+    pub(super) fn look_after_others(&mut self, now: Instant) {
         let late = self.others.counts.extract_if(.., |count| count.deadline <= now);
         for count in late.collect::<Vec<_>>() {
             self.send(&count.reply, count.found.to_string().as_bytes());
         }
         for id in self.others.check(now) {
             let subject = server_subject(&id, "STATSZ");
-            self.server().log.debugf(format_args!("Nothing heard on {subject}: server is gone"));
+            self.server()
+                .core()
+                .log
+                .debugf(format_args!("Nothing heard on {subject}: server is gone"));
             self.forget_server(&id);
         }
     }

@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 
 /// The message.
 #[derive(Clone, Debug, Serialize)]
-pub struct StatszMessage {
+pub(crate) struct StatszMessage {
     server: ServerInfo,
     statsz: Statsz,
 }
@@ -120,31 +120,31 @@ impl GatewayStat {
 
 impl StatszMessage {
     /// The statistics now.
-    pub fn of(server: &ServerServices, stamp: ServerInfo) -> StatszMessage {
-        let stats = &server.stats;
+    pub(crate) fn of(server: &ServerServices, stamp: ServerInfo) -> StatszMessage {
+        let stats = &server.core().stats;
         let used = server.monitor.usage.look(Instant::now());
         let (slow, stale) =
             (ByKind::of(&stats.slow_consumers), ByKind::of(&stats.stale_connections));
         let (all, clients) = totals(server);
         let received = |t: [i64; 4]| Data { msgs: t[0], bytes: t[1] };
         let sent = |t: [i64; 4]| Data { msgs: t[2], bytes: t[3] };
-        let accounts = server.accounts();
+        let accounts = server.core().accounts();
         let jetstream = running(server);
         // An account with streams has internal clients, like the system account, so it counts as active.
         let in_use = jetstream.as_deref().map(|handle| handle.accounts()).unwrap_or_default();
         let is_active = |account: &Account| {
             account.client_count() > 0
-                || server.is_system_account(account)
+                || server.core().is_system_account(account)
                 || in_use.with_streams.contains(&account.name)
         };
         let subscriptions =
             accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
         let statsz = Statsz {
-            start: Time::local(server.start),
+            start: Time::local(server.core().start),
             mem: used.resident_bytes,
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             cpu: used.cpu_percent,
-            connections: server.client_count(),
+            connections: server.core().client_count(),
             total_connections: stats.total_connections.load(Ordering::Relaxed),
             active_accounts: accounts.iter().filter(|account| is_active(account)).count(),
             subscriptions: u32::try_from(subscriptions).unwrap_or(u32::MAX),
@@ -157,11 +157,11 @@ impl StatszMessage {
             stale_connections: stale.sum(),
             stale_connection_stats: stale,
             stalled_clients: stats.stalled.load(Ordering::Relaxed),
-            routes: server.links.of_kind(Kind::Router).iter().map(RouteStat::of).collect(),
-            gateways: GatewayStat::all(&server.links.of_kind(Kind::Gateway)),
+            routes: server.core().links.of_kind(Kind::Router).iter().map(RouteStat::of).collect(),
+            gateways: GatewayStat::all(&server.core().links.of_kind(Kind::Gateway)),
             active_servers: 1 + server.system().map_or(0, |system| system.others()),
             jetstream: jetstream.map(|_| JetStream::of(server).for_statsz()),
-            gomaxprocs: server.reactors.count(),
+            gomaxprocs: server.connections().reactors.count(),
         };
         StatszMessage { server: stamp, statsz }
     }
@@ -169,7 +169,7 @@ impl StatszMessage {
 
 /// When broadcasts are due.
 #[derive(Clone, Copy, Debug)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     interval: Duration,
     next: Instant,
     sent: Option<Instant>,
@@ -177,23 +177,23 @@ pub struct Schedule {
 
 impl Schedule {
     /// For a server that starts now.
-    pub fn new(now: Instant) -> Schedule {
+    pub(crate) fn new(now: Instant) -> Schedule {
         Schedule { interval: FIRST, next: now + FIRST, sent: None }
     }
 
     /// When the next broadcast is due.
-    pub fn next(&self) -> Instant {
+    pub(crate) fn next(&self) -> Instant {
         self.next
     }
 
     /// Schedules the next broadcast, doubling the interval up to its maximum.
-    pub fn beat(&mut self, now: Instant) {
+    pub(crate) fn beat(&mut self, now: Instant) {
         self.interval = (self.interval * 2).min(INTERVAL);
         self.next = now + self.interval;
     }
 
     /// Whether a broadcast may be sent now. If not, it is rescheduled for the earliest allowed time.
-    pub fn admits(&mut self, now: Instant) -> bool {
+    pub(crate) fn admits(&mut self, now: Instant) -> bool {
         let apart = LIMIT.min(self.interval);
         if let Some(sent) = self.sent {
             let since = now.saturating_duration_since(sent);
@@ -207,7 +207,7 @@ impl Schedule {
     }
 
     /// Lifts the rate limit for the next broadcast.
-    pub fn forget_last(&mut self) {
+    pub(crate) fn forget_last(&mut self) {
         self.sent = None;
     }
 }

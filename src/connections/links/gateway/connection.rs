@@ -10,23 +10,20 @@ use crate::base::config::options::defaults::GATEWAY_MAX_PING_INTERVAL;
 use crate::base::config::url::Url;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
-use crate::connections::links::interest::InterestSender;
-use crate::connections::links::interest::subscribed;
+use crate::connections::links::input::{self, LinkInput};
+use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
 use crate::connections::links::route::connection::{shown_subject, tail_of};
 use crate::connections::links::route::manager::TRACES_SINCE;
-use crate::connections::links::state::TIMER_TLS;
 use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
+    AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state,
 };
 use crate::connections::links::tls::certificate_decides;
 use crate::connections::links::traced::may_be_traced;
 use crate::connections::server::ServerConnections;
-use crate::core::account::TrafficBatch;
 use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::core::peers::LinkLimits;
-use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::Reason;
 use cluster::links::gateways::handshake::{validate_connect, validate_info};
@@ -36,11 +33,9 @@ use cluster::links::gateways::optimistic::Refusals;
 use cluster::links::gateways::replies::HASH_LENGTH;
 use data_encoding::BASE64;
 use eventloop::rustls::CommonState;
-use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
-use parser::encode;
-use parser::line::link_control_line_limit;
+use eventloop::{Cause, Input, Io, Taken};
 use parser::link::Interest;
-use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -63,11 +58,10 @@ const ANYTHING: Interest<'static> = Interest {
 
 /// The state machine of one inbound or outbound gateway connection.
 pub struct Gateway {
-    link_state: LinkState,
+    /// What all kinds of link share.
+    pub link_state: LinkState,
     gateways: Arc<Gateways>,
     dialed: Option<Box<DialedGateway>>,
-    parser: Parser,
-    rules: Rules,
     /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
     login: Login,
@@ -93,21 +87,21 @@ impl Gateway {
         dialed: Option<Box<DialedGateway>>,
         io: &mut Io<'_>,
     ) -> Gateway {
-        let options = server.options();
+        let options = server.core().options();
         let (interval, max) =
             options.link_pings(options.gateway.ping_interval, options.gateway.ping_max);
         let pings = (interval.min(GATEWAY_MAX_PING_INTERVAL), max);
-        let line = u32::try_from(options.max_control_line).unwrap_or(0);
-        let rules = Rules {
-            connect_pending: dialed.is_none(),
-            ..Rules::new(LinkKind::Gateway, link_control_line_limit(line))
-        };
         let mut gateway = Gateway {
-            link_state: LinkState::new(server, reactor, peer, Kind::Gateway, pings),
+            link_state: LinkState::new(
+                server,
+                reactor,
+                peer,
+                Kind::Gateway,
+                pings,
+                dialed.is_none(),
+            ),
             gateways,
             dialed,
-            parser: Parser::new(),
-            rules,
             connecting: None,
             login: Login::new(String::new()),
             name: String::new(),
@@ -182,7 +176,7 @@ impl Gateway {
         let (server, name) = (&self.link_state.server, &info.server_name);
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let is_taken = !name.is_empty()
-            && (server.info().server_name == *name
+            && (server.core().info().server_name == *name
                 || peers.iter().any(|peer| peer.server_name == *name));
         if is_taken {
             self.link_state
@@ -194,34 +188,22 @@ impl Gateway {
 
     fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
         let link_state = &self.link_state;
+        let shown = Shown {
+            accepted: self.dialed.is_none(),
+            cluster: info.gateway.clone(),
+            tls: link_state.secured.clone(),
+            ..Shown::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
+        };
         Arc::new(Link {
-            log: link_state.log.clone(),
-            limits: LinkLimits::new(&link_state.server),
-            kind: Kind::Gateway,
-            id: link_state.id,
-            reactor: link_state.reactor,
-            egress: io.egress().clone(),
-            headers: info.headers && link_state.server.info().headers,
+            headers: info.headers && link_state.server.core().info().headers,
             traces: info.proto >= TRACES_SINCE,
-            one_account: false,
-            takes_origins: false,
-            hub: false,
-            cluster: Box::default(),
-            filter: Filter::default(),
             name_hash: name_hash(&info.gateway, HASH_LENGTH),
-            peer: None,
-            responses: None,
             reply_prefix: if info.gateway_nrp {
                 self.gateways.reply_prefix[..].into()
             } else {
                 Box::default()
             },
-            shown: Shown {
-                accepted: self.dialed.is_none(),
-                cluster: info.gateway.clone(),
-                tls: link_state.secured.clone(),
-                ..Shown::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
-            },
+            ..link_state.new_link(io, shown)
         })
     }
 
@@ -254,7 +236,7 @@ impl Gateway {
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
-        let options = server.options();
+        let options = server.core().options();
         let configured = &options.gateway;
         let own_user = (configured.username.clone(), configured.password.expose().to_owned());
         let (user, pass) = dialed.dial.endpoint.user.clone().unwrap_or(own_user);
@@ -262,7 +244,7 @@ impl Gateway {
             user,
             pass,
             tls_required: self.link_state.secured.is_some(),
-            name: server.info().server_id.clone(),
+            name: server.core().info().server_id.clone(),
             gateway: own.clone(),
             ..PeerConnect::default()
         };
@@ -293,10 +275,10 @@ impl Gateway {
         if link.filter.with_refusals(|_| ()).is_none() {
             return;
         }
-        for account in server.accounts() {
+        for account in server.core().accounts() {
             let name = account.name.as_bytes();
             if link.filter.with_refusals(|all| all.refused_subjects(name)).flatten().is_some() {
-                self.interest.subscribe(server, link, name, &ANYTHING);
+                self.interest.subscribe(server.core(), link, name, &ANYTHING);
             }
         }
         self.interest.flush();
@@ -349,7 +331,7 @@ impl Gateway {
             (Some(true), _) => {}
             (_, true) => self.interest.unsubscribe(what.account, what),
             (_, false) => {
-                self.interest.subscribe(&self.link_state.server, link, what.account, what);
+                self.interest.subscribe(self.link_state.server.core(), link, what.account, what);
             }
         }
     }
@@ -365,7 +347,7 @@ impl Gateway {
     // ---- inbound connections ----
 
     fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         let configured = &options.gateway;
         let (user, password) = (&configured.username, &configured.password);
         let known: Vec<Url> = configured.remotes.iter().flat_map(|r| r.urls.clone()).collect();
@@ -403,7 +385,7 @@ impl Gateway {
             }
             return self.link_state.refuse(io, &refusal.text, closed_state(refusal.reason));
         }
-        self.rules.connect_pending = false;
+        self.link_state.rules.connect_pending = false;
         self.name = connect.gateway;
     }
 
@@ -427,7 +409,9 @@ impl Gateway {
             self.notify_cluster();
         }
         self.gateways.with(|engine, _| engine.inbound(&name, true));
-        for other in self.gateways.gossip(&server).iter().filter(|other| other.gateway != name) {
+        for other in
+            self.gateways.gossip(server.core()).iter().filter(|other| other.gateway != name)
+        {
             link::encode::info_line(io.reply(), &other.encode());
         }
     }
@@ -435,7 +419,7 @@ impl Gateway {
     fn follow_accounts(&mut self, io: &mut Io<'_>) {
         let Some((encoder, interest_sender)) = &mut self.told else { return };
         interest_sender.follow_all(
-            &self.link_state.server,
+            self.link_state.server.core(),
             |_| true,
             |account| {
                 encoder.begin(io.reply(), &BASE64.encode(account.name.as_bytes()));
@@ -454,7 +438,7 @@ impl Gateway {
 
     /// Updates the interest of both sides after accounts were added or removed.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
-        self.interest.accounts_changed(&self.link_state.server);
+        self.interest.accounts_changed(self.link_state.server.core());
         self.assume_interest();
         self.follow_accounts(io);
     }
@@ -473,58 +457,41 @@ impl Gateway {
         });
     }
 
-    /// Closes the connection; the first reason counts.
-    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
-        self.link_state.close(io, reason);
-    }
-
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
             TIMER_SEND_INTEREST => self.notify(io),
-            TIMER_TLS => self.link_state.tls_overdue(io),
-            TIMER_PING if self.link_state.link.is_some() => self.link_state.beat(io),
-            _ => {}
+            _ => self.link_state.timer(io, kind),
         }
     }
 
     /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        let bytes = input.bytes();
-        if self.link_state.reason.is_some() {
-            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
+        input::read(self, fanout, io, input).0
+    }
+
+    /// Cleans up after the connection has closed.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some((_, interest_sender)) = self.told.take() {
+            interest_sender.end();
+            self.gateways.with(|engine, _| engine.inbound(&self.name, false));
         }
-        self.link_state.on_message();
-        let (mut pos, mut more) = (0, false);
-        let mut received = TrafficBatch::default();
-        let traces = self.link_state.log.traces();
-        fanout.trace = traces;
-        loop {
-            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
-            if traces && let Ok(Some(op)) = &parsed {
-                self.link_state.log.received(op);
-            }
-            match parsed {
-                Ok(Some(Op::Message(message))) => {
-                    self.message(fanout, io, input, &message, &mut received);
-                    if !io.within_budget() {
-                        more = true;
-                        break;
-                    }
-                }
-                Ok(Some(op)) => self.operation(io, op),
-                Ok(None) => break,
-                Err(error) => self.link_state.parse_failed(io, &error),
-            }
-            if io.is_closing() || self.login.waits() {
-                break;
-            }
+        io.hand_over_now();
+        self.link_state.ended(cause);
+        if let Some(dialed) = &self.dialed {
+            self.gateways.ended(&dialed.dial.name, self.link_state.id);
         }
-        self.interest.flush();
-        self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(fanout, &self.link_state);
-        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
+    }
+}
+
+impl LinkInput for Gateway {
+    fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic) {
+        (&mut self.link_state, &mut self.interest, &mut self.traffic)
+    }
+
+    fn waits(&self, _io: &Io<'_>) -> bool {
+        self.login.waits()
     }
 
     fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
@@ -542,10 +509,6 @@ impl Gateway {
                     });
                 }
             }
-            Op::Ping => {
-                io.hand_over_others();
-                self.link_state.send(io, encode::PONG);
-            }
             Op::Pong => self.link_state.pong(),
             Op::Err(text) => {
                 let text = String::from_utf8_lossy(text);
@@ -553,7 +516,7 @@ impl Gateway {
                 self.link_state.close(io, ClosedState::ParseError);
             }
             Op::Connect(json) => match PeerConnect::decode(json) {
-                Ok(connect) if self.rules.connect_pending => self.connect(io, connect),
+                Ok(connect) if self.link_state.rules.connect_pending => self.connect(io, connect),
                 Ok(_) => self.link_state.close(io, ClosedState::ProtocolViolation),
                 Err(e) => self.link_state.bad_json(io, &e),
             },
@@ -562,22 +525,20 @@ impl Gateway {
                 Ok(info) => self.accepted_info(io, &info),
                 Err(e) => self.link_state.bad_json(io, &e),
             },
-            Op::Ok | Op::Message(_) => {}
+            Op::Ok | Op::Ping | Op::Message(_) => {}
         }
     }
 
+    #[inline]
     fn message(
         &mut self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
         message: &link::Message<'_>,
-        received: &mut TrafficBatch,
     ) {
-        received.in_messages += 1;
-        received.in_bytes += message.payload.len() as i64;
         let server = &self.link_state.server;
-        let Some(account) = self.interest.account(server, message.account) else {
+        let Some(account) = self.interest.account(server.core(), message.account) else {
             if self.told.is_some()
                 && self.refused.len() < MAX_REFUSED
                 && self.refused.insert(message.account.into())
@@ -620,7 +581,7 @@ impl Gateway {
         };
         let mut share = || input.slice(start, len);
         if message.routed_by().starts_with(b"_GR_.") {
-            match self.gateways.leads(server, message.routed_by()) {
+            match self.gateways.leads(server.core(), message.routed_by()) {
                 ReplyRoute::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;
@@ -653,36 +614,6 @@ impl Gateway {
             );
         } else {
             fanout.deliver(io.stager, account, &origin, &message, &mut share);
-        }
-    }
-
-    /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(
-        &mut self,
-        bytes: usize,
-        chunks: usize,
-        progress: bool,
-    ) -> DeadlineAction {
-        let configured = self.link_state.server.options().gateway.write_timeout;
-        self.link_state.write_deadline(bytes, chunks, progress, configured)
-    }
-
-    /// Logs that a slow consumer has caught up.
-    pub fn recovered(&mut self, recovery: Recovery) {
-        self.link_state.recovered(recovery);
-    }
-
-    /// Cleans up after the connection has closed.
-    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
-        self.interest.forget_all();
-        if let Some((_, interest_sender)) = self.told.take() {
-            interest_sender.end();
-            self.gateways.with(|engine, _| engine.inbound(&self.name, false));
-        }
-        io.hand_over_now();
-        self.link_state.ended(cause);
-        if let Some(dialed) = &self.dialed {
-            self.gateways.ended(&dialed.dial.name, self.link_state.id);
         }
     }
 }

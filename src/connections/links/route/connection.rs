@@ -13,21 +13,19 @@ use crate::base::config::options::defaults::ROUTE_MAX_PING_INTERVAL;
 use crate::base::identity::name_hash;
 use crate::base::logging::Level;
 use crate::connections::links::gateway::manager::ReplyRoute;
-use crate::connections::links::interest::InterestSender;
-use crate::connections::links::interest::subscribed;
+use crate::connections::links::input::{self, LinkInput};
+use crate::connections::links::interest::{InterestSender, subscribed};
 use crate::connections::links::remote::RemoteInterest;
-use crate::connections::links::state::TIMER_TLS;
 use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_HANDSHAKE, TIMER_PING, TIMER_SEND_INTEREST, closed_state,
+    AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state,
 };
 use crate::connections::links::tls::certificate_decides;
 use crate::connections::links::traced::may_be_traced;
 use crate::connections::server::ServerConnections;
-use crate::core::account::{Account, TrafficBatch};
+use crate::core::account::Account;
 use crate::core::auth::login::Login;
 use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::core::peers::LinkLimits;
-use crate::core::peers::filter::{self, Filter};
+use crate::core::peers::filter;
 use crate::core::peers::link::{Link, Shown};
 use cluster::links::compression::Mode;
 use cluster::links::gateways::replies::{HASH_LENGTH, routed_reply};
@@ -36,10 +34,8 @@ use cluster::links::permissions::Permissions;
 use cluster::links::routes::{Command, Place, Registration};
 use cluster::links::{ConnectionId, Level as Importance};
 use eventloop::rustls::CommonState;
-use eventloop::{Cause, DeadlineAction, Input, Io, Recovery, Taken};
-use parser::encode;
-use parser::line::link_control_line_limit;
-use parser::link::{self, Info, LinkKind, Op, Parser, PeerConnect, Rules};
+use eventloop::{Cause, Input, Io, Taken};
+use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,11 +52,10 @@ struct Established {
 
 /// The state machine of one accepted or dialed route.
 pub struct Route {
-    link_state: LinkState,
+    /// What all kinds of link share.
+    pub link_state: LinkState,
     cluster: Arc<Cluster>,
     dialed: Option<Box<Dialed>>,
-    parser: Parser,
-    rules: Rules,
     interest: RemoteInterest,
     traffic: AccountTraffic,
     in_use: Option<Established>,
@@ -79,21 +74,21 @@ impl Route {
         dialed: Option<Box<Dialed>>,
         io: &mut Io<'_>,
     ) -> Route {
-        let options = server.options();
+        let options = server.core().options();
         let (interval, max) =
             options.link_pings(options.cluster.ping_interval, options.cluster.ping_max);
         let pings = (interval.min(ROUTE_MAX_PING_INTERVAL), max);
-        let line = u32::try_from(options.max_control_line).unwrap_or(0);
-        let rules = Rules {
-            connect_pending: dialed.is_none(),
-            ..Rules::new(LinkKind::Route, link_control_line_limit(line))
-        };
         let mut route = Route {
-            link_state: LinkState::new(server, reactor, peer, Kind::Router, pings),
+            link_state: LinkState::new(
+                server,
+                reactor,
+                peer,
+                Kind::Router,
+                pings,
+                dialed.is_none(),
+            ),
             cluster,
             dialed,
-            parser: Parser::new(),
-            rules,
             interest: RemoteInterest::default(),
             traffic: AccountTraffic::default(),
             in_use: None,
@@ -155,7 +150,7 @@ impl Route {
                 Command::Send(bytes) => io.reply().extend_from_slice(&bytes),
                 Command::Ping => self.link_state.ping(io),
                 Command::Compress(committed) => {
-                    let options = self.link_state.server.options();
+                    let options = self.link_state.server.core().options();
                     let configured = &options.cluster.compression;
                     let follows = mode(configured, Mode::Accept) == Mode::Auto;
                     self.link_state.compress(
@@ -202,44 +197,33 @@ impl Route {
 
     fn register(&mut self, io: &mut Io<'_>, registration: Registration) {
         let permissions = self.cluster.settings().permissions();
-        self.rules.one_account = matches!(registration.place, Place::Account(_));
-        self.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
+        self.link_state.rules.one_account = matches!(registration.place, Place::Account(_));
+        self.link_state.rules.origin_in_unsubscribe = registration.takes_origins_at_the_end;
         if !registration.takes_origins_at_the_end {
             self.interest.ignore_origins();
         }
         let link_state = &mut self.link_state;
+        let shown = Shown {
+            account: match &registration.place {
+                Place::Account(account) => account.clone(),
+                _ => String::new(),
+            },
+            tls: link_state.secured.clone(),
+            level: link_state.level.clone(),
+            uncompressed: registration.compression.name(),
+            ..Shown::new(
+                link_state.peer,
+                registration.server_id.clone(),
+                registration.server_name.clone(),
+            )
+        };
         let link = Arc::new(Link {
-            log: link_state.log.clone(),
-            limits: LinkLimits::new(&link_state.server),
-            kind: Kind::Router,
-            id: link_state.id,
-            reactor: link_state.reactor,
-            egress: io.egress().clone(),
             headers: registration.headers,
             traces: registration.protocol >= TRACES_SINCE,
-            one_account: self.rules.one_account,
+            one_account: link_state.rules.one_account,
             takes_origins: registration.takes_origins,
-            hub: false,
-            cluster: Box::default(),
-            reply_prefix: Box::default(),
-            filter: Filter::default(),
             name_hash: name_hash(&registration.server_id, HASH_LENGTH),
-            peer: None,
-            responses: None,
-            shown: Shown {
-                account: match &registration.place {
-                    Place::Account(account) => account.clone(),
-                    _ => String::new(),
-                },
-                tls: link_state.secured.clone(),
-                level: link_state.level.clone(),
-                uncompressed: registration.compression.name(),
-                ..Shown::new(
-                    link_state.peer,
-                    registration.server_id.clone(),
-                    registration.server_name.clone(),
-                )
-            },
+            ..link_state.new_link(io, shown)
         });
         link.filter.set(filter::Rules::Route(permissions.clone()));
         link_state.register(io, &link);
@@ -265,7 +249,7 @@ impl Route {
     /// After a reload, closes the route if its password or key is no longer accepted.
     pub fn reloaded(&mut self, io: &mut Io<'_>) {
         self.link_state.check_pins(io, self.cluster.tls());
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         if !self.login.holds_with((&options.cluster.username, &options.cluster.password)) {
             self.link_state.refuse(
                 io,
@@ -292,13 +276,14 @@ impl Route {
             encoder.notify(&mut lines, &account.name, &subscribed(subscription), 0, true);
         });
         self.link_state.send(io, &lines);
-        interest_sender
-            .follow_all(&self.link_state.server, wanted, |account| encoder.begin(&account.name));
+        interest_sender.follow_all(self.link_state.server.core(), wanted, |account| {
+            encoder.begin(&account.name)
+        });
     }
 
     /// Updates the interest of both sides after accounts were added or removed.
     pub fn accounts_changed(&mut self, io: &mut Io<'_>) {
-        self.interest.accounts_changed(&self.link_state.server);
+        self.interest.accounts_changed(self.link_state.server.core());
         self.follow_accounts(io);
     }
 
@@ -315,118 +300,17 @@ impl Route {
         });
     }
 
-    /// Closes the connection; the first reason counts.
-    pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
-        self.link_state.close(io, reason);
-    }
-
     /// Handles an expired timer.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
-            TIMER_HANDSHAKE => self.link_state.handshake_overdue(io, self.rules.connect_pending),
             TIMER_SEND_INTEREST => self.notify(io),
-            TIMER_TLS => self.link_state.tls_overdue(io),
-            TIMER_PING if self.in_use.is_some() => self.link_state.beat(io),
-            _ => {}
+            _ => self.link_state.timer(io, kind),
         }
     }
 
     /// Parses and handles the commands in the received bytes.
     pub fn input(&mut self, fanout: &mut Fanout, io: &mut Io<'_>, input: &mut Input<'_>) -> Taken {
-        let bytes = input.bytes();
-        if self.link_state.reason.is_some() {
-            return Taken { used: bytes.len(), wanted: 1, more: false, secure: false };
-        }
-        self.link_state.on_message();
-        let (mut pos, mut more) = (0, false);
-        let mut received = TrafficBatch::default();
-        let traces = self.link_state.log.traces();
-        fanout.trace = traces;
-        loop {
-            let parsed = self.parser.next(bytes, &mut pos, &self.rules);
-            if traces && let Ok(Some(op)) = &parsed {
-                self.link_state.log.received(op);
-            }
-            match parsed {
-                Ok(Some(Op::Message(message))) => {
-                    self.message(fanout, io, input, &message, &mut received);
-                    if !io.within_budget() {
-                        more = true;
-                        break;
-                    }
-                }
-                Ok(Some(op)) => self.operation(io, op),
-                Ok(None) => break,
-                Err(error) => self.link_state.parse_failed(io, &error),
-            }
-            if io.is_closing() || self.login.waits() {
-                break;
-            }
-        }
-        self.interest.flush();
-        self.link_state.count(&received, self.interest.count());
-        self.traffic.settle(fanout, &self.link_state);
-        Taken { used: pos, wanted: self.parser.wanted(), more, secure: false }
-    }
-
-    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
-        match op {
-            Op::Subscribe(what) | Op::Unsubscribe(what) => {
-                let Some(in_use) = &self.in_use else {
-                    return self.link_state.close(io, ClosedState::ProtocolViolation);
-                };
-                let account = match &in_use.registration.place {
-                    Place::Account(account) => account.as_bytes(),
-                    _ => what.account,
-                };
-                if matches!(op, Op::Unsubscribe(_)) {
-                    return self.interest.unsubscribe(account, &what);
-                }
-                if !in_use.permissions.exports(what.subject) {
-                    return;
-                }
-                if !self.interest.subscribe(&self.link_state.server, &in_use.link, account, &what) {
-                    if self.link_state.server.gateways().is_some() {
-                        // A remote cluster learns this whole cluster's interest from the one server it dials, so
-                        // that server needs the account.
-                        self.interest.fetch_account(&self.link_state.server, account);
-                    }
-                    let (account, subject) =
-                        (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
-                    self.link_state.log(
-                        Level::Debug,
-                        format_args!(
-                            "Unknown account \"{account}\" for remote subject \"{subject}\""
-                        ),
-                    );
-                }
-            }
-            Op::Ping => {
-                io.hand_over_others();
-                self.link_state.send(io, encode::PONG);
-            }
-            Op::Pong => self.pong(io),
-            Op::Err(text) => {
-                let text = String::from_utf8_lossy(text);
-                self.link_state.log(Level::Error, format_args!("Route Error {text}"));
-                self.link_state.close(io, ClosedState::ParseError);
-            }
-            Op::Connect(json) => match PeerConnect::decode(json) {
-                Ok(connect) => self.connect(io, connect),
-                Err(e) => self.link_state.bad_json(io, &e),
-            },
-            Op::Info(json) => match Info::decode(json) {
-                Ok(info) => {
-                    let id = self.id();
-                    self.cluster
-                        .with(&self.link_state.server, |routes, now| routes.info(id, info, now));
-                    self.run_commands(io);
-                }
-                Err(e) => self.link_state.bad_json(io, &e),
-            },
-            // `A+` and `A-` apply only to gateways.
-            Op::Ok | Op::Message(_) | Op::AccountInterest(_) | Op::NoAccountInterest(_) => {}
-        }
+        input::read(self, fanout, io, input).0
     }
 
     fn pong(&mut self, io: &mut Io<'_>) {
@@ -437,7 +321,7 @@ impl Route {
     }
 
     fn connect(&mut self, io: &mut Io<'_>, connect: PeerConnect) {
-        let options = self.link_state.server.options();
+        let options = self.link_state.server.core().options();
         let cluster = &options.cluster;
         let (user, password) = (&cluster.username, &cluster.password);
         let (tls, secured) = (cluster.tls.as_ref(), self.link_state.secured.as_ref());
@@ -459,7 +343,7 @@ impl Route {
         let Some(connect) = self.connecting.take() else { return };
         self.login.end_simple();
         io.resume();
-        self.rules.connect_pending = false;
+        self.link_state.rules.connect_pending = false;
         let id = self.id();
         self.cluster.with(&self.link_state.server, |routes, now| {
             routes.connect(id, &connect, matches, now)
@@ -467,23 +351,114 @@ impl Route {
         self.run_commands(io);
     }
 
+    /// Cleans up after the connection has closed.
+    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
+        self.interest.forget_all();
+        if let Some(in_use) = self.in_use.take() {
+            in_use.interest_sender.end();
+        }
+        io.hand_over_now();
+        self.link_state.ended(cause);
+        self.cluster.closed(&self.link_state.server, self.id());
+        if let Some(dialed) = &self.dialed {
+            // The TLS handshake has failed, so the engine has not heard of this connection.
+            self.cluster
+                .with(&self.link_state.server, |routes, now| routes.dial_failed(&dialed.dial, now));
+        }
+    }
+}
+
+impl LinkInput for Route {
+    fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic) {
+        (&mut self.link_state, &mut self.interest, &mut self.traffic)
+    }
+
+    fn waits(&self, _io: &Io<'_>) -> bool {
+        self.login.waits()
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) | Op::Unsubscribe(what) => {
+                let Some(in_use) = &self.in_use else {
+                    return self.link_state.close(io, ClosedState::ProtocolViolation);
+                };
+                let account = match &in_use.registration.place {
+                    Place::Account(account) => account.as_bytes(),
+                    _ => what.account,
+                };
+                if matches!(op, Op::Unsubscribe(_)) {
+                    return self.interest.unsubscribe(account, &what);
+                }
+                if !in_use.permissions.exports(what.subject) {
+                    return;
+                }
+                if !self.interest.subscribe(
+                    self.link_state.server.core(),
+                    &in_use.link,
+                    account,
+                    &what,
+                ) {
+                    if self.link_state.server.gateways().is_some() {
+                        // A remote cluster learns this whole cluster's interest from the one server it dials, so
+                        // that server needs the account.
+                        self.interest.fetch_account(self.link_state.server.core(), account);
+                    }
+                    let (account, subject) =
+                        (String::from_utf8_lossy(account), String::from_utf8_lossy(what.subject));
+                    self.link_state.log(
+                        Level::Debug,
+                        format_args!(
+                            "Unknown account \"{account}\" for remote subject \"{subject}\""
+                        ),
+                    );
+                }
+            }
+            Op::Pong => self.pong(io),
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.link_state.log(Level::Error, format_args!("Route Error {text}"));
+                self.link_state.close(io, ClosedState::ParseError);
+            }
+            Op::Connect(json) => match PeerConnect::decode(json) {
+                Ok(connect) => self.connect(io, connect),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) => {
+                    let id = self.id();
+                    self.cluster
+                        .with(&self.link_state.server, |routes, now| routes.info(id, info, now));
+                    self.run_commands(io);
+                }
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            // `A+` and `A-` apply only to gateways.
+            Op::Ok
+            | Op::Ping
+            | Op::Message(_)
+            | Op::AccountInterest(_)
+            | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    #[inline]
     fn message(
         &mut self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
         message: &link::Message<'_>,
-        received: &mut TrafficBatch,
     ) {
-        received.in_messages += 1;
-        received.in_bytes += message.payload.len() as i64;
         let Some(in_use) = &self.in_use else { return };
         self.interest.flush();
         let account = match &in_use.registration.place {
             Place::Account(account) => account.as_bytes(),
             _ => message.account,
         };
-        let Some(account) = self.interest.account(&self.link_state.server, account) else { return };
+        let Some(account) = self.interest.account(self.link_state.server.core(), account) else {
+            return;
+        };
         self.traffic.add(fanout, &self.link_state, account, message.payload.len());
         let queues: SmallVec<[&[u8]; 4]> = message.queues.iter().collect();
         let mut origin = Origin {
@@ -522,8 +497,9 @@ impl Route {
         if message.routed_by().starts_with(b"_GR_.") {
             // The reply to a request that a client of this server has sent to another cluster.
             let server = &self.link_state.server;
-            let Some(ReplyRoute::Here(subject)) =
-                server.gateways().map(|gateways| gateways.leads(server, message.routed_by()))
+            let Some(ReplyRoute::Here(subject)) = server
+                .gateways()
+                .map(|gateways| gateways.leads(server.core(), message.routed_by()))
             else {
                 return;
             };
@@ -549,42 +525,10 @@ impl Route {
             fanout.deliver(io.stager, account, &origin, &message, &mut share);
         }
     }
-
-    /// Decides whether to retry or close after the write deadline passed.
-    pub fn write_deadline(
-        &mut self,
-        bytes: usize,
-        chunks: usize,
-        progress: bool,
-    ) -> DeadlineAction {
-        let configured = self.link_state.server.options().cluster.write_timeout;
-        self.link_state.write_deadline(bytes, chunks, progress, configured)
-    }
-
-    /// Logs that a slow consumer has caught up.
-    pub fn recovered(&mut self, recovery: Recovery) {
-        self.link_state.recovered(recovery);
-    }
-
-    /// Cleans up after the connection has closed.
-    pub fn closed(mut self, io: &mut Io<'_>, cause: &Cause) {
-        self.interest.forget_all();
-        if let Some(in_use) = self.in_use.take() {
-            in_use.interest_sender.end();
-        }
-        io.hand_over_now();
-        self.link_state.ended(cause);
-        self.cluster.closed(&self.link_state.server, self.id());
-        if let Some(dialed) = &self.dialed {
-            // The TLS handshake has failed, so the engine has not heard of this connection.
-            self.cluster
-                .with(&self.link_state.server, |routes, now| routes.dial_failed(&dialed.dial, now));
-        }
-    }
 }
 
 /// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers.
-pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(crate) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     // Behind a gateway, the reply of a consumer that is new has the way back in front.
     let ack = routed_reply(reply).map_or(reply, |far| far.subject);
     if !ack.starts_with(b"$JS.ACK.") {
@@ -599,7 +543,7 @@ pub fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Returns reply, sizes and payload as one slice, if the input has them exactly as clients are sent them.
-pub fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
+pub(crate) fn tail_of<'a>(input: &'a [u8], message: &link::Message<'_>) -> Option<&'a [u8]> {
     let start = message.payload_start;
     parser::line::tail(
         input,

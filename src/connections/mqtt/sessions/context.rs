@@ -2,6 +2,7 @@
 
 use super::{Effect, Failure, IdHash, Outcome, Request, Settings};
 use ahash::RandomState;
+use jetstream::util::random::Random;
 use std::collections::{HashMap, HashSet, VecDeque};
 
 /// The maximum number of requests in flight. JetStream drops requests that overflow its own queue.
@@ -69,11 +70,11 @@ pub(super) struct SessionContext {
     marked: HashSet<u64, RandomState>,
     sent: usize,
     last_id: u64,
-    random: u64,
+    random: Random,
 }
 
 impl SessionContext {
-    pub fn new(settings: Settings, seed: u64) -> SessionContext {
+    pub(super) fn new(settings: Settings, seed: u64) -> SessionContext {
         SessionContext {
             settings,
             effects: VecDeque::new(),
@@ -86,35 +87,25 @@ impl SessionContext {
             marked: HashSet::default(),
             sent: 0,
             last_id: 0,
-            random: seed,
+            random: Random::new(seed),
         }
     }
 
-    pub fn effect(&mut self, effect: Effect) {
+    pub(super) fn effect(&mut self, effect: Effect) {
         self.effects.push_back(effect);
     }
 
-    pub fn notify(&mut self, connection: u64, outcome: Outcome) {
+    pub(super) fn notify(&mut self, connection: u64, outcome: Outcome) {
         self.effect(Effect::Tell(connection, outcome));
     }
 
     /// Generates a unique id in the format that other servers use.
-    pub fn name(&mut self) -> String {
-        const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let mut digit = || {
-            // splitmix64
-            self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut z = self.random;
-            z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            let at = usize::try_from((z ^ (z >> 31)) % 62).unwrap_or(0);
-            DIGITS.get(at).copied().map_or('0', char::from)
-        };
-        (0..22).map(|_| digit()).collect()
+    pub(super) fn name(&mut self) -> String {
+        self.random.id()
     }
 
     /// Asks JetStream. The reply goes to the session's flow, or to the streams if there is none.
-    pub fn ask(&mut self, session: Option<IdHash>, purpose: Purpose, request: Request) {
+    pub(super) fn ask(&mut self, session: Option<IdHash>, purpose: Purpose, request: Request) {
         self.last_id += 1;
         let id = self.last_id;
         let (kind, subject) = (request.kind, request.subject.clone());
@@ -134,7 +125,7 @@ impl SessionContext {
     }
 
     /// Completes a request and returns its session and purpose, or `None` if it is not in flight.
-    pub fn replied(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
+    pub(super) fn replied(&mut self, id: u64) -> Option<(Option<IdHash>, Purpose)> {
         if self.deadlines.front().is_some_and(|(_, oldest)| *oldest == id) {
             self.patient_until = self.now + self.settings.timeout_ms;
         }
@@ -153,20 +144,20 @@ impl SessionContext {
         Some((requested.session, requested.purpose))
     }
 
-    pub fn next_deadline(&self) -> Option<u64> {
+    pub(super) fn next_deadline(&self) -> Option<u64> {
         let late = self.deadlines.front().map(|(at, _)| self.patient_until.max(*at));
         late.into_iter().chain(self.markers.front().map(|(at, _)| *at)).min()
     }
 
     /// Has a removal marker deleted after [`MARKER_MS`].
-    pub fn delete_marker_later(&mut self, sequence: u64) {
+    pub(super) fn delete_marker_later(&mut self, sequence: u64) {
         if self.marked.insert(sequence) {
             self.markers.push_back((self.now + MARKER_MS, sequence));
             self.delete_due_markers();
         }
     }
 
-    pub fn delete_due_markers(&mut self) {
+    pub(super) fn delete_due_markers(&mut self) {
         while let Some((at, sequence)) = self.markers.front().copied()
             && (at <= self.now || self.markers.len() > MAX_MARKERS)
         {
@@ -177,13 +168,13 @@ impl SessionContext {
     }
 
     /// Gives up the pending deletions: in a stream that is created again, their sequences belong to other messages.
-    pub fn forget_markers(&mut self) {
+    pub(super) fn forget_markers(&mut self) {
         self.markers.clear();
         self.marked.clear();
     }
 
     /// Removes and returns the next request that has timed out.
-    pub fn next_late(&mut self) -> Option<(Option<IdHash>, Purpose, Failure)> {
+    pub(super) fn next_late(&mut self) -> Option<(Option<IdHash>, Purpose, Failure)> {
         while let Some((at, id)) = self.deadlines.front().copied()
             && at.max(self.patient_until) <= self.now
         {
@@ -199,7 +190,7 @@ impl SessionContext {
         None
     }
 
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         assert!(self.sent <= MAX_REQUESTED);
         assert_eq!(self.requested.len(), self.sent + self.backlog.len());
         assert!(self.backlog.is_empty() || self.sent == MAX_REQUESTED);

@@ -4,7 +4,7 @@ use super::*;
 use crate::connections::links::gateway::manager::ReplyRoute;
 use crate::core::delivery::OwnedMessage;
 use cluster::links::gateways::replies::routed_reply;
-use parser::compat::quote::quote;
+use parser::compat::quote::quote_bytes;
 
 impl Leaf {
     pub(super) fn subscribe(&mut self, io: &mut Io<'_>, what: &Interest<'_>) {
@@ -48,19 +48,69 @@ impl Leaf {
         }
         let what = Interest { origin: &in_use.origin, ..*what };
         let account = in_use.account.name.as_bytes();
-        self.interest.subscribe(&self.link_state.server, &in_use.link, account, &what);
+        self.interest.subscribe(self.link_state.server.core(), &in_use.link, account, &what);
+    }
+}
+
+impl LinkInput for Leaf {
+    fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic) {
+        (&mut self.link_state, &mut self.interest, &mut self.traffic)
     }
 
-    pub(super) fn message(
+    fn waits(&self, io: &Io<'_>) -> bool {
+        io.is_starting_tls() || self.checking.is_some() || self.login.waits()
+    }
+
+    fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>) {
+        match op {
+            Op::Subscribe(what) => self.subscribe(io, &what),
+            Op::Unsubscribe(what) => {
+                let Some(in_use) = &self.in_use else {
+                    return self.link_state.close(io, ClosedState::ProtocolViolation);
+                };
+                let what = Interest { origin: &in_use.origin, ..what };
+                self.interest.unsubscribe(in_use.account.name.as_bytes(), &what);
+            }
+            Op::Pong => {
+                self.link_state.pong();
+                if let Some(link) = &self.link_state.link {
+                    self.shared.set_rtt(link.shown.round_trip());
+                }
+            }
+            Op::Err(text) => {
+                let text = String::from_utf8_lossy(text);
+                self.link_state.log(Level::Error, format_args!("Leafnode Error {text}"));
+                if let Some(delay) = Delay::after(&text) {
+                    self.delay = Some(delay);
+                    self.link_state.close(io, ClosedState::ProtocolViolation);
+                }
+            }
+            Op::Connect(json) => match LeafConnect::decode(json) {
+                Ok(connect) => self.connect(io, connect),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            Op::Info(json) => match Info::decode(json) {
+                Ok(info) if self.dialed.is_some() => self.dialed_info(io, info),
+                Ok(info) => self.accepted_info(io, &info),
+                Err(e) => self.link_state.bad_json(io, &e),
+            },
+            // `A+` and `A-` apply only to gateways.
+            Op::Ok
+            | Op::Ping
+            | Op::Message(_)
+            | Op::AccountInterest(_)
+            | Op::NoAccountInterest(_) => {}
+        }
+    }
+
+    #[inline]
+    fn message(
         &mut self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,
         input: &mut Input<'_>,
         message: &link::Message<'_>,
-        received: &mut TrafficBatch,
     ) {
-        received.in_messages += 1;
-        received.in_bytes += message.payload.len() as i64;
         let Some(in_use) = &self.in_use else { return };
         self.interest.flush();
         // The hub has already checked a routed reply under its original subject.
@@ -137,8 +187,8 @@ impl Leaf {
             Ok(confined) => confined,
             Err(refusal) => {
                 // The link stays: its server cannot know this rule, and has other clients too.
-                server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
-                let (quoted, text) = (quote(subject), &refusal.text);
+                server.core().stats.read_violations.fetch_add(1, Ordering::Relaxed);
+                let (quoted, text) = (quote_bytes(subject), &refusal.text);
                 let line = format_args!("Publish Violation - Subject {quoted}: {text}");
                 self.shared.error_about(subject, line);
                 let (header, body) = refusal.reply(in_use.link.headers);
@@ -158,7 +208,7 @@ impl Leaf {
             && let Some(way) = routed_reply(message.routed_by())
         {
             // A reply to a request from another cluster, or from another server of this one.
-            match gateways.leads(server, message.routed_by()) {
+            match gateways.leads(server.core(), message.routed_by()) {
                 ReplyRoute::Here(subject) => {
                     message = message.routed_to(subject);
                     origin.redirected = true;
