@@ -1,6 +1,6 @@
 //! What crosses leafnode connections between hubs, clusters and gateways.
 
-use crate::topology::{for_each, run};
+use crate::topology::{Topology, for_each, run};
 
 #[test]
 fn one_message_goes_out_in_the_protocol_of_each_link() {
@@ -223,22 +223,49 @@ fn the_middle_of_a_chain_serves_its_own_members_first_then_both_ends() {
         ask A service => s"#);
 }
 
-/// Only a real loop counts.
+#[test]
+fn only_the_connection_that_brings_a_servers_loop_detection_subject_back_is_closed() {
+    let mut servers = Topology::default();
+    servers.run("start H hub\nstart L remote=H\nleafs H,L=1\nremember H");
+    let mark = support::wait_until("the hub's subject", || {
+        let leafz = servers.server("L").monitor("/leafz?subs=1");
+        let mut subjects = leafz["leafs"][0]["subscriptions_list"].as_array()?.iter();
+        subjects.find_map(|it| it.as_str().filter(|it| it.starts_with("$LDS.")).map(str::to_owned))
+    });
+    servers.set("mark", mark).run(
+        r#"leaf l H {}
+        l: LS+ %mark~
+        l~ -ERR 'Loop detected for leafnode account="$G"
+        l.
+        leafs H,L=1
+        same H
+        nolog L Loop detected"#,
+    );
+}
+
+/// Only a real loop counts. The subjects of all three servers go round it in both directions, so it is a race which of
+/// its connections close: any of them, also the oldest, and at least one.
 #[test]
 fn a_loop_is_refused_and_a_reconnect_is_none() {
     run(r#"start A hub
         start B hub remote=A
         leafs A=1
         start C remote=A remote=B
-        log C Loop detected for leafnode account="$G"
-        leafs C=0 A,B=1
+        log A,B,C Loop detected for leafnode account="$G"
+        log B,C Leafnode connection dropped due to a loop
+        kill B C
+        leafs A=0
+        start B hub remote=A
         start C remote=B
-        leafs A,C=1 B=2"#);
+        leafs A,C=1 B=2
+        sub s A foo
+        pub C foo => s
+        nolog B,C Loop detected"#);
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
         start B hub
         start A gateway=A remote=B{hub: true} %system
         start C gateway=C:A remote=B{hub: true} %system
-        log B Loop detected"#);
+        log A,B,C Loop detected"#);
     run(r#"start H hub
         leaf l H {"name":"edge","cluster":"edge","remote_account":"$G"}
         l> LS+ $LDS.edge
