@@ -66,6 +66,14 @@ impl SourcePositions {
             .collect();
     }
 
+    /// Adds the sources that are new.
+    pub(crate) fn add(&mut self, sources: &[StreamSource]) {
+        for source in sources {
+            let name = index_name(source).into_bytes();
+            self.sources.entry(name).or_insert(Some(SourcePosition::default()));
+        }
+    }
+
     /// Whether there is no source.
     pub fn is_empty(&self) -> bool {
         self.sources.is_empty()

@@ -6,8 +6,10 @@
 //!
 //! The leader's side is [`super::catchup_sender`].
 //!
-//! Invariant: a replica has at most one open request, and takes messages only from that request's
-//! inbox.
+//! Invariants:
+//! * A replica has at most one open request, and takes messages only from that request's inbox.
+//! * The leader's positions in its sources are durable before the last entry is stored. A replica that restarts with
+//!   that entry does not ask again, and the messages that showed the positions may be in no store or log any more.
 
 use super::Worklists;
 use super::apply::awaits_blocks;
@@ -20,7 +22,8 @@ use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
 use jetstream::shard::{Incoming, Level, Outgoing, StreamEntry, Target};
 use jetstream::store::error::StoreError;
-use jetstream::stream::Stream;
+use jetstream::store::source_positions::ExportedPositions;
+use jetstream::stream::{Repairs, Stream};
 use jetstream::types::StreamSequence;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -59,6 +62,10 @@ pub(crate) struct CatchUp {
     /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
+    /// A task applies [`Repairs`], or its result has not been taken.
+    has_task: bool,
+    /// The [`SOURCE_POSITIONS`] of the open request were given to a task.
+    has_positions: bool,
     /// When to ask again.
     due: Time,
     reported: Time,
@@ -67,7 +74,25 @@ pub(crate) struct CatchUp {
 impl CatchUp {
     /// Whether messages were received that do not count as stored yet.
     pub fn has_messages(&self) -> bool {
-        !self.messages.is_empty() || self.repair.as_ref().is_some_and(|repair| repair.has_task)
+        !self.messages.is_empty() || self.has_task
+    }
+
+    /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the catch-up of a stream
+    /// that has sources here or on the leader.
+    fn positions_to_save(&self, op: &StreamOp, replica: &Stream) -> Option<Repairs> {
+        let end = match op {
+            StreamOp::Message(committed) => committed.after,
+            StreamOp::Gap { first, count } => first.saturating_add(*count).saturating_sub(1),
+            _ => return None,
+        };
+        if end < self.last.get() || self.has_positions || self.repair.is_some() {
+            return None;
+        }
+        let json = headers::value(&self.messages.front()?.header, SOURCE_POSITIONS);
+        let sent: Option<ExportedPositions> = json.and_then(|it| serde_json::from_slice(it).ok());
+        let has_sources =
+            !replica.config().sources.is_empty() || sent.as_ref().is_some_and(|it| !it.is_empty());
+        has_sources.then(|| Repairs { positions: Some(sent), ..Repairs::default() })
     }
 
     /// Keeps a message until it can be stored, unless too many wait.
@@ -119,8 +144,17 @@ impl StreamReplica {
         cx: &mut ClusterContext<'_>,
     ) {
         let (inbox, messages, time) = (String::new(), VecDeque::new(), cx.time);
-        self.progress.catch_up =
-            Some(CatchUp { inbox, last, repair, messages, bytes: 0, due: time, reported: time });
+        self.progress.catch_up = Some(CatchUp {
+            inbox,
+            last,
+            repair,
+            messages,
+            bytes: 0,
+            has_task: false,
+            has_positions: false,
+            due: time,
+            reported: time,
+        });
         if self.leads.is_some() {
             cx.groups.step_down(self.id, None, cx.time, cx.out);
         }
@@ -204,7 +238,7 @@ impl StreamReplica {
     /// Ends the current request of a catch-up; the next one follows soon.
     fn close_inbox(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
-        (catch_up.messages, catch_up.bytes) = (VecDeque::new(), 0);
+        (catch_up.messages, catch_up.bytes, catch_up.has_positions) = (VecDeque::new(), 0, false);
         catch_up.due = cx.time + RETRY_INTERVAL;
         let inbox = std::mem::take(&mut catch_up.inbox);
         if work.inboxes.remove(&inbox).is_some() {
@@ -224,11 +258,15 @@ impl StreamReplica {
         let system = &cx.settings.system_account;
         let (mut left, mut is_over, mut failure) = (MAX_BYTES_PER_TURN, false, None);
         let (mut for_repair, mut is_garbled) = (Vec::new(), false);
-        if let Some(repair) = catch_up.repair.as_mut().filter(|repair| repair.has_task) {
+        if std::mem::take(&mut catch_up.has_task) {
             let restored =
                 cx.engine.entry_mut(self.stream).map_or(Ok(0), StreamEntry::take_repaired);
-            failure = restored.map(|restored| repair.restored += restored).err();
-            (repair.has_task, left) = (false, 0);
+            match (restored, &mut catch_up.repair) {
+                (Ok(restored), Some(repair)) => repair.restored += restored,
+                (Ok(_), None) => {}
+                (Err(error), _) => (failure, catch_up.has_positions) = (Some(error), false),
+            }
+            left = 0;
         }
         let waiting = catch_up.messages.len();
         while left > 0
@@ -251,6 +289,16 @@ impl StreamReplica {
                     break;
                 }
             }
+            if let Some((op, replica)) = op.as_ref().ok().zip(cx.engine.stream(self.stream))
+                && let Some(positions) = catch_up.positions_to_save(op, replica)
+            {
+                cx.with_stream(self.stream, StreamEntry::end_applying);
+                if cx.engine.can_apply(self.stream) {
+                    (catch_up.has_task, catch_up.has_positions) = (true, true);
+                    cx.with_stream(self.stream, |it, cx| it.spawn_repair(positions, cx));
+                }
+                return;
+            }
             let Some(Incoming { reply, header, payload, .. }) = catch_up.messages.pop_front()
             else {
                 break;
@@ -258,7 +306,6 @@ impl StreamReplica {
             let Some(replica) = cx.engine.replica(self.stream) else { return };
             catch_up.bytes = catch_up.bytes.saturating_sub(payload.len() + OVERHEAD);
             left = left.saturating_sub(payload.len() + OVERHEAD);
-            let was_behind = replica.last_sequence() < catch_up.last;
             let stored = match op {
                 _ if payload.is_empty() => {
                     is_over = true;
@@ -275,10 +322,6 @@ impl StreamReplica {
                     Err(StoreError::Other("bad catchup msg".to_owned()))
                 }
             };
-            if was_behind && replica.last_sequence() >= catch_up.last {
-                let json = headers::value(&header, SOURCE_POSITIONS).unwrap_or_default();
-                replica.store().import_source_positions(serde_json::from_slice(json).ok());
-            }
             if let Some(commit) = headers::value(&header, COMMIT_INDEX)
                 .and_then(|text| serde_json::from_slice(text).ok())
             {
@@ -299,10 +342,10 @@ impl StreamReplica {
             let members =
                 cx.groups.raft(self.id).map_or(usize::MAX, |raft| raft.members().peers.len());
             let repairs = repair.read(replica, &for_repair, members.saturating_sub(1));
-            repair.has_task = !repairs.is_empty();
+            catch_up.has_task = !repairs.is_empty();
             is_complete =
-                !repair.has_task && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
-            if repair.has_task {
+                !catch_up.has_task && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
+            if catch_up.has_task {
                 cx.with_stream(self.stream, |it, cx| it.spawn_repair(repairs, cx));
             }
         }

@@ -68,8 +68,6 @@ pub(crate) struct Repair {
     pub peer: Option<PeerId>,
     /// The peers that have lost a sequence too.
     also_lost: BTreeMap<u64, BTreeSet<PeerId>>,
-    /// A task puts messages back, or its result has not been taken.
-    pub has_task: bool,
     pub restored: u64,
     unrecoverable: u64,
 }
@@ -121,7 +119,7 @@ impl Repair {
                 _ => {}
             }
         }
-        Repairs { messages, gone }
+        Repairs { messages, gone, positions: None }
     }
 }
 

@@ -97,6 +97,36 @@ fn a_new_replica_of_an_emptied_stream_resumes_its_source_exactly() {
     assert_eq!(cluster.content("T"), numbers(5..8));
 }
 
+/// The replica had the last entry of its catch-up, and so did not ask again for the positions that
+/// came with it.
+#[test]
+fn a_replica_that_is_killed_at_the_end_of_its_catch_up_resumes_its_source_exactly() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
+    cluster.make_meta_leader(0);
+    cluster.make_leader("S", 0);
+    cluster.make_leader("T", 0);
+    cluster.kill(2, false);
+    cluster.fill(0..5);
+    assert_eq!(cluster.info("T")["state"]["messages"], 5);
+    for sequence in 2..=5 {
+        cluster.call_ok("STREAM.MSG.DELETE.T", json!({ "seq": sequence }));
+    }
+    cluster.discard_log(Some("T"));
+    cluster.transit().job_time = [(2, Duration::from_millis(5))].into();
+    cluster.start(2);
+    cluster.run_until(|it| it.log().contains("Catchup for stream 'A > T' complete"));
+    let engine = cluster.member(2).engine_mut();
+    let replica = engine.hosted("A", "T").and_then(|id| engine.replica(id));
+    replica.expect("a replica").store().flush().expect("the entry reaches the file");
+    cluster.kill(2, false);
+    cluster.start(2);
+    cluster.seconds(3);
+    cluster.make_leader("T", 2);
+    cluster.fill(5..6);
+    assert_eq!(cluster.content("T"), ["0", "5"]);
+}
+
 #[test]
 fn a_replica_that_learns_late_of_a_source_does_not_copy_it_again() {
     for before in [json!([]), json!([{ "name": "A" }])] {

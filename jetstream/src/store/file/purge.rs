@@ -13,7 +13,7 @@ use super::remove::Removal;
 use super::scan::{ScanItem, scan_verified};
 use super::{FileStore, Totals};
 use crate::config::StoreCompression;
-use crate::disk::{DiskJob, Durability, OpenMode, remove_dir_if_exists, remove_file_if_exists};
+use crate::disk::{DiskJob, OpenMode, remove_dir_if_exists, remove_file_if_exists};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::{PurgeRequest, StoreEffect};
@@ -132,6 +132,10 @@ impl FileStore {
         super::append::write_pending(disk.as_ref(), &path, &mut block)
             .map_err(failed("write", &path))?;
         let mut swap = DiskJob::default();
+        if let Some(content) = self.sources_content() {
+            // The messages that hold the source positions are about to be purged.
+            swap.replace_if_room(disk.clone(), self.paths.sources_db(), content);
+        }
         if let Some(file) = &block.file {
             swap.sync_file(file.clone(), path.clone());
         }
@@ -141,10 +145,6 @@ impl FileStore {
         swap.remove_dir(disk.clone(), old.clone());
         // Durable before the old directory goes: from here on recovery finishes the purge.
         swap.sync_dir(disk.clone(), self.paths.dir.clone());
-        if let Some(content) = self.sources_content() {
-            // The messages that hold the source positions are about to be purged.
-            swap.replace(disk.clone(), self.paths.sources_db(), content, Durability::Lazy);
-        }
         swap.rename(disk.clone(), self.paths.msgs.clone(), old);
         swap.rename(disk.clone(), staging, self.paths.msgs.clone());
         swap.sync_dir(disk, self.paths.dir.clone());
@@ -362,6 +362,7 @@ impl FileStore {
         self.settle_sync()?;
         self.give_up_lost(seq.saturating_add(1), u64::MAX);
         if seq == 0 {
+            self.save_sources_for_truncation(seq)?;
             return self.reset(now);
         }
         if seq >= self.totals.last.seq {
@@ -388,6 +389,7 @@ impl FileStore {
         let kept_end = self.blocks.len();
         self.append_block_of_tombstones(above)?;
         self.sync_now()?;
+        self.save_sources_for_truncation(seq)?;
         let cut = self.cut_blocks(position, (end, kept_end), Mark { seq, timestamp });
         // Blocks may be gone even if that has failed.
         self.recount_after_truncation();

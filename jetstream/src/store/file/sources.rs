@@ -4,12 +4,18 @@
 //! all messages it covers are durable: with a position ahead of them, a lost message would never be sourced again.
 //! On open, messages stored after the file was written are rescanned, including removed ones: in a stream that
 //! retains nothing, they may be the only record of the position.
+//!
+//! Invariant: the file is durable before any change after which that rescan would not find a position: before a
+//! configuration names a new source, before a purge, a truncation or the unlinking of a block, and before the last
+//! entry of a catch-up.
 
-use super::FileStore;
 use super::block::Loaded;
 use super::purge::each_record;
 use super::record::RecordKind;
-use crate::disk::{DiskJob, Durability, remove_file_if_exists};
+use super::{FileStore, disk_error};
+use crate::config::StreamSource;
+use crate::disk::{DiskJob, Durability, is_full, remove_file_if_exists};
+use crate::store::error::StoreResult;
 
 impl FileStore {
     /// The file's content; `None` if the file should not exist.
@@ -24,6 +30,30 @@ impl FileStore {
             && let Some(content) = self.sources_content()
         {
             job.replace_if_room(self.disk.clone(), self.paths.sources_db(), content);
+        }
+    }
+
+    /// Saves the start of the sources that a configuration is about to add. After a crash, a configured source that
+    /// the file lacks would count as lost, and resume after messages that were never copied.
+    pub(super) fn add_sources(&mut self, sources: &[StreamSource]) -> StoreResult<()> {
+        let is_configured = |source| self.config.sources.contains(source);
+        if !sources.iter().all(is_configured) {
+            self.sources.add(sources);
+            self.sources_unsaved = true;
+            self.sync_now()?;
+        }
+        Ok(())
+    }
+
+    /// Saves the positions for a store that is about to be truncated after `last`. They stay ahead of its messages,
+    /// because replay restores those, but the log need not reach back to the last message of each source. With its old
+    /// stamp, the file would look like that of a stream that has lost its tail.
+    pub(super) fn save_sources_for_truncation(&mut self, last: u64) -> StoreResult<()> {
+        let Some(content) = self.sources.encode(last.saturating_add(1)) else { return Ok(()) };
+        let path = self.paths.sources_db();
+        match self.disk.write_atomic(&path, &content, Durability::Synced) {
+            Err(error) if !is_full(&error) => Err(disk_error("write", &path, &error)),
+            _ => Ok(()),
         }
     }
 
@@ -47,6 +77,8 @@ impl FileStore {
         let Ok(file) = self.disk.read(&path) else { return };
         let stamp = match self.sources.decode(&file) {
             Ok(stamp) if stamp <= last.saturating_add(1) => stamp,
+            // A replica has stored only committed messages, and gets those that it has lost again before it leads.
+            Ok(_) if self.config.num_replicas > 1 => return,
             Ok(_) => {
                 // The stream lost its tail, including messages that the file covers.
                 self.sources.forget(|position| position.sequence > 0);

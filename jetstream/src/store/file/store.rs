@@ -330,6 +330,7 @@ impl Store for FileStore {
             // Recovery could not derive these removals from the new limits: there is room again.
             self.bury_displaced()?;
         }
+        self.add_sources(&config.sources)?;
         let old = std::mem::replace(&mut self.config, config);
         if let Err(error) = self.change_meta() {
             self.config = old;

@@ -13,6 +13,7 @@ use crate::headers;
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::file::record::MAX_SEQUENCE;
+use crate::store::source_positions::ExportedPositions;
 use crate::store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored, Store};
 use crate::stream::apply::Member;
 use crate::stream::batch::{FastReply, PART_BYTES, part_cost};
@@ -60,23 +61,30 @@ fn is_flow_control(committed: &ReplicatedMessage) -> bool {
     !committed.reply.is_empty() && is_control(&committed.header, &committed.payload)
 }
 
-/// What a peer has sent for the lost messages of a replica.
+/// What a peer has sent in place of messages that a replica has lost, or has never seen.
 #[derive(Debug, Default)]
 pub struct Repairs {
     /// The messages that it has; `after` is their sequence.
     pub messages: Vec<ReplicatedMessage>,
     /// The runs (first sequence, length) that count as deleted.
     pub gone: Vec<(u64, u64)>,
+    /// Its positions in the sources, for [`Store::import_source_positions`].
+    pub positions: Option<Option<ExportedPositions>>,
 }
 
 impl Repairs {
     /// Whether there is nothing to change.
     pub fn is_empty(&self) -> bool {
-        self.messages.is_empty() && self.gone.is_empty()
+        self.messages.is_empty() && self.gone.is_empty() && self.positions.is_none()
     }
 
-    /// Puts back the messages that are lost, which rewrites their blocks. Returns how many.
+    /// Puts back the messages that are lost, which rewrites their blocks, and makes the positions durable. Returns how
+    /// many messages.
     pub(crate) fn apply_to(&self, store: &mut dyn Store) -> StoreResult<u64> {
+        if let Some(positions) = &self.positions {
+            store.import_source_positions(positions.clone());
+            store.sync()?;
+        }
         let mut restored = Vec::new();
         for ReplicatedMessage { after, timestamp, subject, header, payload, .. } in &self.messages {
             let ttl = rules::ttl(&PublishHeaders::parse(header)).unwrap_or_default();

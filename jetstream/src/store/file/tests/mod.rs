@@ -15,6 +15,7 @@ mod ranges;
 mod recovery;
 mod removal;
 mod restart;
+mod sources;
 mod timed;
 
 use std::path::PathBuf;

@@ -79,15 +79,18 @@ fn run<W: Workload>(seed: u64) -> bool {
 
 fn run_seeds<W: Workload>(variable: &str, usual: &str) {
     let seeds = std::env::var(variable).unwrap_or_else(|_| usual.to_owned());
-    let (first, end) = seeds.split_once("..").expect("a range of seeds");
-    let seeds = first.parse::<u64>().expect("a seed")..end.parse().expect("a seed");
+    let seeds = seeds.split(',').flat_map(|range| {
+        let (first, end) = range.split_once("..").expect("a range of seeds");
+        first.parse::<u64>().expect("a seed")..end.parse().expect("a seed")
+    });
     let failed: Vec<u64> = seeds.filter(|seed| !run::<W>(*seed)).collect();
     assert!(failed.is_empty(), "failed {variable}: {failed:?}");
 }
 
 #[test]
 fn mirrors_and_sources_store_every_message_once() {
-    run_seeds::<sources::Sources>("SOURCE_SEEDS", "0..4");
+    // 2274: replay truncated a replica, and its next start forgot its position in a source.
+    run_seeds::<sources::Sources>("SOURCE_SEEDS", "0..4,2274..2275");
 }
 
 #[test]
