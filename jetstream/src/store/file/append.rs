@@ -72,7 +72,7 @@ impl FileStore {
             self.enforce_per_subject_on(message.subject, held)?;
         }
         self.enforce_stream_limits()?;
-        if self.maintenance.displaced && self.records_displacements() {
+        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
             // The message is stored regardless. A later call reports the write error.
             let _ = self.append_tombstones_of_displaced();
         }

@@ -68,8 +68,8 @@ pub(super) struct Maintenance {
     pub compress: BTreeSet<u32>,
     /// Blocks that may be mostly dead.
     pub compact: BTreeSet<u32>,
-    /// Some block holds displaced messages without tombstones.
-    pub displaced: bool,
+    /// Blocks that may hold displaced messages without tombstones.
+    pub displaced: BTreeSet<u32>,
     /// A dropped block whose file is not unlinked yet holds such messages.
     pub doomed_displaced: bool,
     /// A purge left a directory behind.
@@ -91,6 +91,7 @@ impl Maintenance {
         self.erase.remove(&index);
         self.compress.remove(&index);
         self.compact.remove(&index);
+        self.displaced.remove(&index);
     }
 
     /// Forgets all blocks; `last` is the one that stays.
@@ -98,6 +99,7 @@ impl Maintenance {
         self.erase.clear();
         self.compress.clear();
         self.compact.clear();
+        self.displaced.clear();
         self.next_key = None;
         self.emptied = false;
         self.doomed_displaced = false;

@@ -247,8 +247,10 @@ impl FileStore {
         let block = &mut self.blocks[position];
         block.forget_slot(seq);
         if why == Removal::Limit {
+            if block.displaced.is_empty() {
+                self.maintenance.displaced.insert(block.index);
+            }
             block.displaced.insert(seq);
-            self.maintenance.displaced = true;
         }
         block.messages -= 1;
         block.bytes = block.bytes.saturating_sub(len);
@@ -354,7 +356,7 @@ impl FileStore {
         }
         if messages > 0 && why == Removal::Limit {
             block.displaced.insert_range(block.first.seq..=block.last.seq);
-            self.maintenance.displaced = true;
+            self.maintenance.displaced.insert(index);
         }
         block.set_empty();
         if block.pending() == 0 {
@@ -390,10 +392,15 @@ impl FileStore {
         }
     }
 
+    /// Whether a block file may hold displaced messages without tombstones.
+    pub(super) fn has_displaced(&self) -> bool {
+        !self.maintenance.displaced.is_empty() || self.maintenance.doomed_displaced
+    }
+
     /// Writes tombstones for messages that limits displaced and that are still in block files. Must precede any
     /// requested removal: once the newer messages are gone, recovery could not derive the displacement.
     pub(super) fn bury_displaced(&mut self) -> StoreResult<()> {
-        if self.maintenance.displaced || self.maintenance.doomed_displaced {
+        if self.has_displaced() {
             // A crash must not keep the tombstones but lose the messages that caused the displacement. Nor may it
             // bring back the files of dropped blocks, whose displaced messages get no tombstones.
             self.sync_now()?;
@@ -408,18 +415,17 @@ impl FileStore {
 
     /// Returns whether there were any.
     pub(super) fn append_tombstones_of_displaced(&mut self) -> StoreResult<bool> {
-        if !std::mem::take(&mut self.maintenance.displaced) {
-            return Ok(false);
-        }
-        let (mut position, mut has_any) = (0, false);
-        while let Some(block) = self.blocks.get_mut(position) {
+        let mut has_any = false;
+        while let Some(index) = self.maintenance.displaced.pop_first() {
+            work_counter::count(1);
+            let Some(position) = self.position_of_block(index) else { continue };
+            let block = &mut self.blocks[position];
             let displaced = std::mem::take(&mut block.displaced);
             let timestamp = block.last.timestamp;
             for seq in displaced.iter() {
                 self.append_tombstone(seq, timestamp)?;
                 has_any = true;
             }
-            position += 1;
         }
         Ok(has_any)
     }

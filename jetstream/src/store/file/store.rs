@@ -243,7 +243,7 @@ impl Store for FileStore {
     }
 
     fn removal_waits(&self) -> bool {
-        self.maintenance.displaced || self.maintenance.doomed_displaced
+        self.has_displaced()
     }
 
     fn prepare_removal(&mut self) -> StoreResult<()> {

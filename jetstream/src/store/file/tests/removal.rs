@@ -462,3 +462,25 @@ fn delete_takes_files_of_others_along() {
         },
     );
 }
+
+#[test]
+fn recording_a_displacement_costs_the_same_with_many_blocks() {
+    let [few, many] = [2, 200].map(|blocks| {
+        let mut rig = Rig::with(|config| {
+            (config.max_bytes, config.max_msgs_per_subject) = (1 << 30, 1);
+        });
+        rig.store().set_replicated(true);
+        for block in 0..blocks {
+            rig.put(&format!("key.{block}"), "stays");
+            rig.roll();
+        }
+        rig.put("first", "stays");
+        rig.put("key", "old");
+        let (message, now) = (NewMessage { subject: b"key", ..NewMessage::default() }, rig.time());
+        let (steps, stored) =
+            crate::util::work_counter::of(|| rig.store().store_message(message, now));
+        assert!(stored.is_ok() && !rig.store().removal_waits(), "the tombstone is written");
+        steps
+    });
+    assert_eq!(few, many);
+}
