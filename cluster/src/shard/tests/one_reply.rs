@@ -105,6 +105,34 @@ fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
     }
 }
 
+/// The leader that inherits the reply has not proposed the limits yet.
+#[test]
+fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limits() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    cluster.fill(0..20);
+    cluster.transit().delay = Duration::from_millis(10);
+    let inbox = cluster.subscribe(0, "updated");
+    for step in 0..12 {
+        let limit = 19 - step;
+        let config = cluster.edited("S", json!({ "max_msgs": limit })).to_string();
+        // Step by step, the update moves from before the step-down to behind it.
+        for at in 0..12 {
+            if at == step {
+                cluster.publish(0, "$JS.API.STREAM.UPDATE.S", "updated", "", &config);
+            }
+            if at == 8 {
+                cluster.publish(0, "$JS.API.STREAM.LEADER.STEPDOWN.S", "nobody", "", "");
+            }
+            cluster.run_for(Duration::from_millis(8));
+        }
+        // A new leader proposes the limits after three heartbeats. Clients wait for 5 s.
+        cluster.seconds(4);
+        let replies = cluster.take_json(inbox);
+        let counts: Vec<_> = replies.iter().map(|it| it["state"]["messages"].as_u64()).collect();
+        assert_eq!(counts, [Some(limit)], "{replies:?}");
+    }
+}
+
 /// Acknowledgements that arrive while a consumer moves are lost, as in any change of its leader.
 #[test]
 fn a_consumer_that_is_created_during_a_scale_down_starts_where_the_stream_stays() {
