@@ -244,7 +244,7 @@ fn an_account_works_without_the_one_it_imports_from_and_gets_it_when_it_comes() 
     a.claims.account.exports = vec![export("news", Share::Stream)];
     b.claims.account.imports = vec![import(&a, "news", Share::Stream)];
     let server = Server::start(&format!(
-        "{}resolver: {{ type: full, dir: \"./jwt\" }}\n{}",
+        "{}resolver: {{ type: full, dir: \"./jwt\" }}\nhttp: \"127.0.0.1:-1\"\n{}",
         realm.head(),
         realm.preload(&[&realm.system, &b])
     ));
@@ -252,11 +252,14 @@ fn an_account_works_without_the_one_it_imports_from_and_gets_it_when_it_comes() 
     importer.send("SUB news 1\r\n");
     importer.expect_nothing();
     server.wait_for_log(&format!("Can't locate account [{}] for import of [news] stream", a.id()));
+    let accountz = format!("/accountz?acc={}", b.id());
+    assert_eq!(server.monitor(&accountz)["account_detail"]["complete"], false);
     realm.admin(&server).push(&realm, &a);
     let mut exporter = a.user().accepted(&server);
     wait_until("the import is made", || {
         (!passes(&mut exporter, &mut importer, "news").is_empty()).then_some(())
     });
+    server.wait_for_monitor(&accountz, |it| it["account_detail"]["complete"] == true);
 }
 
 #[test]

@@ -186,6 +186,8 @@ pub struct Account {
     trust: RwLock<Option<Arc<Trust>>>,
     /// It has expired or was deleted.
     expired: AtomicBool,
+    /// An import of its definition could not be made.
+    has_unlinked_imports: AtomicBool,
     has_stream_imports: AtomicBool,
     /// Streams of other accounts.
     stream_imports: RwLock<Arc<[Arc<StreamImport>]>>,
@@ -239,6 +241,7 @@ impl Account {
             definition: RwLock::default(),
             trust: RwLock::new(None),
             expired: AtomicBool::new(false),
+            has_unlinked_imports: AtomicBool::new(false),
             has_stream_imports: AtomicBool::new(false),
             stream_imports: RwLock::default(),
             service_imports: RwLock::default(),
@@ -308,6 +311,11 @@ impl Account {
     /// Marks it as expired, or as valid again.
     pub fn set_expired(&self, expired: bool) {
         self.expired.store(expired, Ordering::Relaxed);
+    }
+
+    /// Whether all imports of its definition are in effect.
+    pub fn is_complete(&self) -> bool {
+        !self.has_unlinked_imports.load(Ordering::Relaxed)
     }
 
     /// Registers a client connection.

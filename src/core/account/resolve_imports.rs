@@ -22,6 +22,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Whether an import or export is about streams or services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,6 +199,7 @@ pub(super) fn link(
         account.set_stream_imports(streams);
     }
     link_services(account, find, activations, paths, &mut linked);
+    account.has_unlinked_imports.store(!linked.unlinked.is_empty(), Ordering::Relaxed);
     paths.forget(account);
     linked
 }

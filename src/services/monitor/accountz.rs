@@ -342,7 +342,7 @@ pub fn account_info(server: &ServerServices, account: &Account) -> AccountInfo {
         update_time: Time::utc(account.updated()),
         is_system: server.is_system_account(account),
         expired: account.is_expired(),
-        complete: true,
+        complete: account.is_complete(),
         jetstream_enabled: crate::services::jetstream::is_enabled_for(server, &account.name),
         leafnode_connections: account.leafnodes.load(Ordering::Relaxed),
         client_connections: account.client_count(),

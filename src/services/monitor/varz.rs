@@ -256,7 +256,7 @@ impl ByKind {
     }
 }
 
-/// Waiting for the disk, which only JetStream does.
+/// The Go server's waits for its limit of concurrent disk operations. This server has no such limit, so all are 0.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 struct DiskIoWait {
     waiters: i64,
