@@ -1,6 +1,6 @@
 //! How servers of a cluster find each other, and what their pools of routes carry.
 
-use crate::topology::{for_each, run};
+use crate::topology::{Topology, for_each, run};
 
 #[test]
 fn only_routes_to_servers_in_the_configuration_count_as_configured() {
@@ -32,22 +32,31 @@ fn a_seed_forms_a_mesh_again_and_again() {
     );
 }
 
+/// Each server has all its routes to the seed before the next one starts. The seed announces every route, so two servers
+/// whose joins overlap hear of each other, and it is a race how many of their dials cross.
 #[test]
-fn ten_servers_join_a_seed_without_many_duplicate_routes() {
-    for_each(
-        &[
-            "pool_size: -1, compression: off",
-            "pool_size: -1, compression: s2_fast",
-            "compression: off",
-            "compression: s2_fast",
-        ],
-        "start S cluster=C{%1}
-        each 0..9: start N%_ cluster=C:S{%1}; sub s%_ N%_ foo
-        let all S,N0,N1,N2,N3,N4,N5,N6,N7,N8,N9
-        peers %all=10
-        pub S foo => s0 s1 s2 s3 s4 s5 s6 s7 s8 s9
-        count %all 0..20 Duplicate Route",
-    );
+fn ten_servers_join_a_seed_without_duplicate_routes() {
+    for (pool, routes) in [("pool_size: -1", 1), ("pool_size: 2", 3)] {
+        for compression in ["off", "s2_fast"] {
+            let mut servers = Topology::default();
+            servers.set("words", format!("{pool}, compression: {compression}"));
+            servers.run("start S cluster=C{%words}");
+            for n in 0..10 {
+                let at_seed = (n + 1) * routes;
+                servers.run(&format!(
+                    "start N{n} cluster=C:S{{%words}}
+                    sub s{n} N{n} foo
+                    routes S={at_seed}"
+                ));
+            }
+            servers.set("routes", (10 * routes).to_string()).run(
+                "let all S,N0,N1,N2,N3,N4,N5,N6,N7,N8,N9
+                routes %all=%routes
+                pub S foo => s0 s1 s2 s3 s4 s5 s6 s7 s8 s9
+                nolog %all Duplicate Route",
+            );
+        }
+    }
 }
 
 #[test]
