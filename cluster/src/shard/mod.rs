@@ -556,7 +556,6 @@ impl ClusterState {
 
     /// Resumes the stalled replicas that are ready.
     fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
-        self.assets.replicas_mut().end_purges(cx);
         // With a backlog of entries that each lend its store to a task, a replica's store would otherwise never be
         // free for the changes of its assignment.
         if self.assets.replicas().delays_changes(cx) {
@@ -590,6 +589,9 @@ impl ClusterState {
                         replica.end_snapshot(is_synced, cx);
                     }
                 }
+                ShardEvent::Removed(id, _)
+                | ShardEvent::Followed(id, _)
+                | ShardEvent::Repaired(id, _) => replicas.end_store_job(id, event, cx),
                 ShardEvent::Scrubbed(scrubbed) => replicas.scrubbed(scrubbed),
                 ShardEvent::NotLed(id, error) => {
                     if let Some(replica) =
@@ -602,6 +604,9 @@ impl ClusterState {
                     self.assets.migrations_mut().end_preparing(id, is_saved, cx.time);
                 }
                 ShardEvent::Ready(key) => self.hosting.retry_stream(&key.account, &key.name, cx),
+                ShardEvent::Failed(key, consumer, error) => {
+                    self.hosting.job_failed(&key, consumer.as_deref(), error, cx)
+                }
             }
         }
     }

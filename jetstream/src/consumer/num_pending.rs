@@ -3,7 +3,7 @@
 //!
 //! After a change that cannot be tracked incrementally, [`Consumer::needs_task`] asks for a recount and
 //! [`Consumer::take_count`] takes the result. A count needed for an API response is computed before the request is
-//! applied: [`Consumer::prepare_count`].
+//! applied: [`Consumer::with_count`].
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::start::MAX_START;
@@ -107,9 +107,16 @@ impl Consumer {
         first.clamp(StreamSequence::new(1), MAX_START)
     }
 
-    /// Supplies the count for the next update or reset in advance; `None` clears it.
-    pub fn prepare_count(&mut self, counted: Option<Counted>) {
+    /// Runs an update or a reset with the count that was made for it, which is valid only that long.
+    pub fn with_count<R>(
+        &mut self,
+        counted: Option<Counted>,
+        change: impl FnOnce(&mut Consumer) -> R,
+    ) -> R {
         self.prepared = counted.map(Box::new);
+        let result = change(self);
+        self.prepared = None;
+        result
     }
 
     /// Counts the messages to be delivered anew, or has the driver do it where that takes long.

@@ -4,13 +4,16 @@ use super::commit::pending_replies::PendingReply;
 use super::replica::consumer::Unsent;
 use super::{ById, ConsumerId, StreamId};
 use crate::api::responses::ClusterInfo;
-use crate::config::ConsumerConfig;
-use crate::consumer::{Consumer, FilterIndex};
-use crate::stream::Demand;
+use crate::backup::ConsumerBackup;
+use crate::config::{ConsumerConfig, RetentionPolicy};
+use crate::consumer::index::filters as filters_of;
+use crate::consumer::{Consumer, Count, Counted, FilterIndex, Index};
+use crate::store::Store;
+use crate::stream::{Demand, Stream};
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use thin_vec::ThinVec;
 
 /// A consumer and the engine's state for it.
@@ -63,6 +66,11 @@ impl ConsumerEntry {
         }
     }
 
+    /// The consumer's name.
+    pub fn name(&self) -> &str {
+        self.consumer.name()
+    }
+
     /// When the consumer was created.
     pub fn created(&self) -> Timestamp {
         self.consumer.created().to_timestamp()
@@ -95,7 +103,16 @@ pub struct ConsumerSet {
     /// The one that last still needed a message which another one had acknowledged. It is checked
     /// first next time, because consumers mostly follow each other.
     last_needed_by: ConsumerId,
+    /// Those whose pending messages must be counted or indexed, which takes long.
+    uncounted: BTreeSet<ConsumerId>,
+    /// New replicas that lead once a job has found their start.
+    elected: VecDeque<ConsumerId>,
+    /// Those on other servers, for the next backups.
+    remote: Vec<ConsumerBackup>,
 }
+
+/// The results of [`ConsumerSet::take_counting`].
+pub(crate) struct Counts(Vec<(ConsumerId, Counted)>, Vec<(ConsumerId, Index)>);
 
 impl ConsumerSet {
     pub(crate) fn new() -> ConsumerSet {
@@ -106,6 +123,9 @@ impl ConsumerSet {
             filters: FilterIndex::new(),
             refiltered: BTreeSet::new(),
             last_needed_by: ConsumerId::default(),
+            uncounted: BTreeSet::new(),
+            elected: VecDeque::new(),
+            remote: Vec::new(),
         }
     }
 
@@ -200,8 +220,91 @@ impl ConsumerSet {
         self.len().saturating_sub(self.direct.len())
     }
 
-    pub(crate) fn has_filter(&self, filter: &str) -> bool {
-        self.filters.has_filter(filter)
+    /// Updates a stream's interest in the filters of one consumer that was added, changed or removed.
+    pub(crate) fn record_interest(&self, config: &ConsumerConfig, stream: &mut Stream) {
+        let count = self.public_count() as u64;
+        // Only interest streams use the filters.
+        if stream.config().retention != RetentionPolicy::Interest {
+            return stream.set_interest([], count);
+        }
+        for filter in filters_of(config) {
+            stream.record_interest(filter.as_bytes(), self.filters.has_filter(filter), count);
+        }
+    }
+
+    /// Records a consumer that [needs a job](Consumer::needs_task). Returns whether that is new.
+    pub(crate) fn record_uncounted(&mut self, id: ConsumerId) -> bool {
+        self.uncounted.insert(id)
+    }
+
+    /// The work that counts and indexes the pending messages of those consumers, if there is any.
+    pub(crate) fn take_counting(
+        &mut self,
+    ) -> Option<impl FnOnce(&mut dyn Store) -> Counts + use<>> {
+        let (mut counts, mut indexes) = (Vec::new(), Vec::new());
+        for id in std::mem::take(&mut self.uncounted) {
+            let Some(found) = self.get_mut(id) else { continue };
+            counts.extend(found.consumer.wanted_count().map(|count| (id, count)));
+            indexes.extend(found.consumer.take_indexing().map(|indexing| (id, indexing)));
+        }
+        (!counts.is_empty() || !indexes.is_empty()).then_some(move |store: &mut dyn Store| {
+            let counted = Count::all(counts, store);
+            Counts(counted, indexes.into_iter().map(|(id, index)| (id, index.run(store))).collect())
+        })
+    }
+
+    pub(crate) fn end_counting(&mut self, Counts(counts, indexes): Counts) {
+        for (id, counted) in counts {
+            if let Some(entry) = self.get_mut(id) {
+                entry.consumer.take_count(counted);
+            }
+        }
+        for (id, built) in indexes {
+            if let Some(entry) = self.get_mut(id) {
+                entry.consumer.take_index(built);
+            }
+        }
+    }
+
+    /// Queues an elected replica until a job can search for its start.
+    pub(crate) fn push_elected(&mut self, id: ConsumerId) {
+        if let Some(entry) = self.get_mut(id) {
+            entry.handover = Handover::Elected;
+            self.elected.push_back(id);
+        }
+    }
+
+    /// Whether such a replica still waits for its start.
+    pub(crate) fn is_elected(&self, id: ConsumerId) -> bool {
+        self.get(id).is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
+    }
+
+    /// The next one that does.
+    pub(crate) fn pop_elected(&mut self) -> Option<ConsumerId> {
+        loop {
+            let id = self.elected.pop_front()?;
+            if self.is_elected(id) {
+                return Some(id);
+            }
+        }
+    }
+
+    /// Calls [`Consumer::set_moved`] for the consumer of that name, or for all.
+    pub fn set_moved(&mut self, name: Option<&str>) {
+        if name.is_none() {
+            self.by_id.values_mut().for_each(|entry| entry.consumer.set_moved());
+        } else if let Some(entry) = name.and_then(|name| self.get_mut(self.id_of(name)?)) {
+            entry.consumer.set_moved();
+        }
+    }
+
+    /// Sets the consumers that the next backups take from other servers.
+    pub fn set_remote(&mut self, consumers: Vec<ConsumerBackup>) {
+        self.remote = consumers;
+    }
+
+    pub(crate) fn remote(&self) -> &[ConsumerBackup] {
+        &self.remote
     }
 
     /// Visits those whose filters match a subject.
@@ -252,18 +355,22 @@ impl ConsumerSet {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::config::{StorageType, StreamConfig};
     use crate::consumer::store::ConsumerStore;
     use crate::consumer::{AckFormat, AlwaysInterested, ConsumerContext, NewConsumer, Turn};
     use crate::store::memory::MemoryStore;
 
-    /// A consumer whose filter is its name.
-    fn entry(id: u64, name: &str, direct: bool) -> ConsumerEntry {
+    pub fn store() -> MemoryStore {
         let stream =
             StreamConfig { name: "S".into(), storage: StorageType::Memory, ..Default::default() };
-        let (store, now) = (&mut MemoryStore::new(stream).expect("a store"), Timestamp::ZERO);
+        MemoryStore::new(stream).expect("a store")
+    }
+
+    /// A consumer whose filter is its name.
+    pub fn entry(id: u64, name: &str, direct: bool) -> ConsumerEntry {
+        let (store, now) = (&mut store(), Timestamp::ZERO);
         let config = ConsumerConfig { filter_subject: name.into(), direct, ..Default::default() };
         let context = ConsumerContext {
             account: "A".into(),
@@ -298,7 +405,19 @@ mod tests {
         assert!(set.public().map(Consumer::name).eq(["b"]));
         assert!(set.demand(first, b"a").is_needed);
         set.remove(ConsumerId::new(2));
-        assert!(!set.demand(first, b"a").is_taken && !set.has_filter("a"));
+        assert!(!set.demand(first, b"a").is_taken && !set.filters.has_filter("a"));
         assert_eq!((set.id_of("a"), set.public_count()), (None, 1));
+    }
+
+    #[test]
+    fn only_replicas_that_are_still_elected_get_their_start() {
+        let (mut set, ids) = (ConsumerSet::new(), [1, 2, 3].map(ConsumerId::new));
+        for (id, name) in ids.into_iter().zip(["a", "b", "c"]) {
+            set.insert(entry(id.get(), name, false));
+            set.push_elected(id);
+        }
+        set.remove(ids[0]);
+        set.get_mut(ids[1]).expect("it stays").handover = Handover::None;
+        assert_eq!((set.pop_elected(), set.pop_elected()), (Some(ids[2]), None));
     }
 }

@@ -12,10 +12,14 @@ use super::scheduler::job_queue::JobQueue;
 use super::scheduler::run_queue::RunQueue;
 use super::scheduler::store_queue::Backlog;
 use super::timers::Schedule;
-use super::{Accounts, ClusterOutbox, Files, GroupId, Host, Level, Settings, ShardEvent, ShardId};
+use super::{
+    Accounts, ClusterOutbox, DecodedState, Files, GroupId, Host, JobId, Level, Settings,
+    ShardEvent, ShardId,
+};
 use crate::store::error::StoreError;
 use crate::util::random::Random;
 use crate::util::time::Timestamp;
+use bytes::Bytes;
 
 /// The services of a shard, during one call from its driver.
 ///
@@ -85,12 +89,21 @@ impl ShardContext<'_> {
     /// Starts a task that encodes a snapshot; [`ShardEvent::Encoded`] follows with `mark`.
     pub fn spawn_encode(
         &mut self,
-        account: String,
+        account: &str,
         mark: GroupId,
         encode: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) {
-        self.jobs.spawn(JobClass::Long, &account, encode, move |shard, encoded, _, _| {
+        self.jobs.spawn(JobClass::Long, account, encode, move |shard, encoded, _, _| {
             shard.for_cluster.push(ShardEvent::Encoded(mark, encoded));
         });
+    }
+
+    /// Starts a task that decodes a consumer's snapshot; [`ShardEvent::Decoded`] follows with the id that it returns.
+    pub fn spawn_decode(&mut self, account: &str, encoded: Bytes) -> JobId {
+        let (id, decode) = (self.ids.next(JobId::new), move || DecodedState::of(&encoded));
+        self.jobs.spawn(JobClass::Long, account, decode, move |shard, decoded, _, _| {
+            shard.for_cluster.push(ShardEvent::Decoded(id, decoded));
+        });
+        id
     }
 }

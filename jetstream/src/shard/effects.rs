@@ -1,6 +1,7 @@
 //! Carrying out the effects of streams and consumers.
 
 use super::assets::retention::Release;
+use super::notifications::Removal;
 use super::scheduler::job::JobClass;
 use super::scheduler::run_queue::Runnable;
 use super::timers::Asset;
@@ -8,14 +9,10 @@ use super::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
     StreamEntry, Target,
 };
-use crate::config::RetentionPolicy;
-use crate::consumer::index::filters as filters_of;
 use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
-use crate::store::Store;
-use crate::store::error::StoreError;
-use crate::store::filter::SubjectFilter;
-use crate::stream::{Outbound, StreamEffect};
+use crate::stream::{Stream, StreamEffect};
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
 use crate::util::work_counter;
 
 /// The budget for notifying a stream's consumers in one turn. A new message costs one unit per consumer, and a removed
@@ -24,48 +21,6 @@ const MAX_NOTIFIED_PER_TURN: usize = 4_000;
 const COST_OF_REMOVAL: usize = 4;
 /// The maximum number of messages that a stream sends in one turn. One sync can release four times as many acknowledgements.
 const MAX_SENT_PER_TURN: usize = 16_384;
-
-/// What a stream's consumers have not been notified of, because that takes several turns.
-///
-/// Invariant: the stream's next effect is taken only when all consumers have had these.
-#[derive(Default)]
-pub(super) struct Notifications {
-    is_cut_short: bool,
-    event: Option<Box<ConsumerEvent>>,
-    /// Consumers that do not know of a new retention policy yet.
-    unaware: Vec<ConsumerId>,
-}
-
-impl Notifications {
-    /// Whether the last turn has left notifications or effects.
-    pub fn is_cut_short(&self) -> bool {
-        self.is_cut_short
-    }
-
-    /// Whether consumers are still checking a removal of many messages.
-    pub fn has_event(&self) -> bool {
-        self.event.is_some()
-    }
-
-    #[cfg(test)]
-    pub fn has_unaware(&self) -> bool {
-        !self.unaware.is_empty()
-    }
-}
-
-/// A notification for every consumer of a stream.
-struct ConsumerEvent {
-    what: EventKind,
-    /// The consumers not yet notified.
-    consumers: Vec<ConsumerId>,
-}
-
-enum EventKind {
-    /// Many messages were removed at once.
-    Removed,
-    /// Messages matching `filter` were purged; `first` is the first remaining match, or the next sequence.
-    Purged { filter: SubjectFilter, first: StreamSequence },
-}
 
 /// Answers consumers' questions about interest.
 pub(super) struct Listeners<'a> {
@@ -79,69 +34,40 @@ impl ReplyInterest for Listeners<'_> {
     }
 }
 
-/// Follow-up work that a stream's effects require.
-#[derive(Default)]
-struct FollowUp {
-    failed: Option<StoreError>,
-    caught_up: bool,
-}
-
-/// The subject a purge was about; `None` for everything.
-fn filter_text(filter: &SubjectFilter) -> Option<&str> {
-    filter.as_subject().and_then(|subject| std::str::from_utf8(subject).ok())
-}
-
-fn send(out: &mut dyn Host, account: &str, from: ClientId, message: &Outbound) {
-    out.send(
-        account,
-        from,
-        Outgoing {
-            to: &message.subject,
-            subject: &message.subject,
-            reply: &message.reply,
-            header: &message.header,
-            payload: &message.payload,
-        },
-    );
+/// What a consumer of `stream` needs during one call.
+fn turn<'a>(stream: &'a mut Stream, interest: &'a Listeners<'_>, now: Timestamp) -> Turn<'a> {
+    let visible = stream.committed_sequence();
+    Turn { store: stream.store(), interest, visible, now }
 }
 
 impl StreamEntry {
     /// Carries out a stream's pending effects.
     pub(super) fn pump_stream(&mut self, cx: &mut ShardContext<'_>) {
         let (mut cost, mut sent) = (0, 0);
-        while !self.notifications.unaware.is_empty() && cost < MAX_NOTIFIED_PER_TURN {
-            cost += self.notify_retention().unwrap_or(0) * COST_OF_REMOVAL;
+        while cost < MAX_NOTIFIED_PER_TURN
+            && let Some(notified) =
+                self.notifications.notify_retention(&mut self.stream, &mut self.consumers)
+        {
+            cost += notified * COST_OF_REMOVAL;
         }
         let visible = self.stream.committed_sequence();
-        let mut follow = FollowUp::default();
+        let (mut has_caught_up, mut failed) = (false, None);
         // Consumers that may have effects of their own now.
         let mut touched: Vec<ConsumerId> = Vec::new();
-        self.notifications.is_cut_short = false;
         loop {
-            if cost >= MAX_NOTIFIED_PER_TURN || sent >= MAX_SENT_PER_TURN {
-                self.notifications.is_cut_short = true;
+            self.is_cut_short = cost >= MAX_NOTIFIED_PER_TURN || sent >= MAX_SENT_PER_TURN;
+            if self.is_cut_short {
                 break;
             }
-            if let Some(event) = &mut self.notifications.event {
-                let Some(consumer) = event.consumers.pop() else {
-                    self.notifications.event = None;
-                    continue;
-                };
-                let Some(c) = self.consumers.get_mut(consumer) else { continue };
+            if self.notifications.has_removal() {
                 let interest = Listeners { out: cx.out, account: &self.account };
-                let store = self.stream.store();
-                let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
-                cost += COST_OF_REMOVAL + c.consumer.deliveries_under_way();
-                let is_done = match &event.what {
-                    EventKind::Removed => c.consumer.removed_many(&mut turn),
-                    EventKind::Purged { filter, first } => {
-                        c.consumer.purged(&mut turn, filter_text(filter), *first)
-                    }
-                };
-                if !is_done {
-                    event.consumers.push(consumer);
+                let turn = &mut turn(&mut self.stream, &interest, cx.now);
+                if let Some((id, checked)) =
+                    self.notifications.notify_removal(&mut self.consumers, turn)
+                {
+                    cost += COST_OF_REMOVAL + checked;
+                    touched.push(id);
                 }
-                touched.push(consumer);
                 continue;
             }
             let Some(effect) = self.stream.poll_effect() else { break };
@@ -149,7 +75,9 @@ impl StreamEntry {
             match effect {
                 StreamEffect::Send(message) => {
                     sent += 1;
-                    send(cx.out, account, self.id.client(), &message);
+                    let plain = Outgoing::plain(&message.subject, &message.payload);
+                    let (reply, header) = (&message.reply[..], &message.header[..]);
+                    cx.out.send(account, self.id.client(), Outgoing { reply, header, ..plain });
                 }
                 StreamEffect::Stored { sequence, subject } => {
                     self.consumers.matching(&subject, |c| {
@@ -160,15 +88,14 @@ impl StreamEntry {
                             if sequence <= visible {
                                 cx.ready.push(Runnable::Consumer(c.id));
                             } else {
-                                self.parked.push(Runnable::Consumer(c.id));
+                                self.queue.park(Runnable::Consumer(c.id));
                             }
                         }
                     });
                 }
                 StreamEffect::Removed { sequence, subject } => {
-                    let store = self.stream.store();
                     let interest = Listeners { out: cx.out, account };
-                    let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
+                    let mut turn = turn(&mut self.stream, &interest, cx.now);
                     cost += COST_OF_REMOVAL;
                     let mut notify = |c: &mut ConsumerEntry| {
                         c.consumer.removed(&mut turn, sequence, &subject);
@@ -181,16 +108,13 @@ impl StreamEntry {
                     cost += self.consumers.formerly_matching(&subject, notify);
                 }
                 StreamEffect::RemovedMany { .. } => {
-                    let consumers = self.consumers.ids().collect();
-                    self.notifications.event =
-                        Some(Box::new(ConsumerEvent { what: EventKind::Removed, consumers }));
+                    self.notifications.begin_removal(Removal::Unknown, &self.consumers);
                 }
                 StreamEffect::Purged { filter, matching_first, last, .. } => {
-                    let consumers = self.consumers.ids().collect();
                     // No matching message is left, so the next one follows the stream's last.
                     let first = if matching_first.is_zero() { last.next() } else { matching_first };
-                    let what = EventKind::Purged { filter, first };
-                    self.notifications.event = Some(Box::new(ConsumerEvent { what, consumers }));
+                    self.notifications
+                        .begin_removal(Removal::Purge { filter, first }, &self.consumers);
                 }
                 StreamEffect::Advisory { subject, json } => {
                     if cx.out.has_interest(account, subject.as_bytes()) {
@@ -202,18 +126,12 @@ impl StreamEntry {
                     cx.out.send_system(&subject, &json)
                 }
                 StreamEffect::Usage { delta } => self.add_usage(delta, cx),
-                StreamEffect::Subscribe { id: source, subject } => {
-                    let subject = String::from_utf8_lossy(&subject).into_owned();
-                    let target = Target::Source(self.id, source);
-                    self.subscriptions.set_source(source, true);
-                    cx.out.subscribe(account, self.id.client(), &subject, None, target);
+                StreamEffect::Subscribe { id, subject } => {
+                    self.subscriptions.add_source(id, &subject, cx.out)
                 }
-                StreamEffect::Unsubscribe { id: source } => {
-                    self.subscriptions.set_source(source, false);
-                    cx.out.unsubscribe_all(Target::Source(self.id, source));
-                }
-                StreamEffect::MirrorCaughtUp => follow.caught_up = true,
-                StreamEffect::StoreFailed(error) => follow.failed = Some(error),
+                StreamEffect::Unsubscribe { id } => self.subscriptions.remove_source(id, cx.out),
+                StreamEffect::MirrorCaughtUp => has_caught_up = true,
+                StreamEffect::StoreFailed(error) => failed = Some(error),
                 StreamEffect::Warn(text) => cx.out.warn_rate_limited(&text),
             }
         }
@@ -230,15 +148,11 @@ impl StreamEntry {
         let must_commit = is_behind && self.stream.write_error().is_none();
         cx.replies.set_publish_acks(&mut self.held, self.stream.pending_acks());
         let replaces = self.stream.has_rollup();
-        let lags = self.notifications.is_cut_short || self.stream.has_more();
+        let lags = self.is_cut_short || self.stream.has_more();
         for removal in self.stream.take_removals() {
             // No reply waits for this job.
-            cx.jobs.spawn(
-                JobClass::Long,
-                &self.account,
-                move || drop(removal.run()),
-                |_, (), _, _| {},
-            );
+            let run = move || drop(removal.run());
+            cx.jobs.spawn(JobClass::Long, &self.account, run, |_, (), _, _| {});
         }
         work_counter::count(cost + sent);
         if must_commit {
@@ -246,7 +160,7 @@ impl StreamEntry {
         }
         // First, or a consumer's acknowledgements would come back here and do the next part in the same turn.
         if lags {
-            self.lag(cx);
+            self.queue.lag(cx.backlog, cx.ready);
         }
         // Pump each consumer once.
         touched.sort_unstable();
@@ -258,10 +172,10 @@ impl StreamEntry {
             self.spawn_rollup(cx);
         }
         cx.bound_kept_messages(self);
-        if follow.caught_up {
-            self.serve_origin_gets(cx);
+        if has_caught_up {
+            self.subscriptions.serve_origin_gets(self.stream.config(), cx.out);
         }
-        if let Some(error) = follow.failed {
+        if let Some(error) = failed {
             cx.store_failed(&self.name, error);
         }
     }
@@ -274,13 +188,8 @@ impl StreamEntry {
         f: impl FnOnce(&mut ConsumerEntry, &mut Turn<'_>) -> R,
     ) -> Option<R> {
         let entry = self.consumers.get_mut(id)?;
-        let result = {
-            let interest = Listeners { out: cx.out, account: &self.account };
-            let visible = self.stream.committed_sequence();
-            let store: &mut dyn Store = self.stream.store();
-            let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
-            f(entry, &mut turn)
-        };
+        let interest = Listeners { out: cx.out, account: &self.account };
+        let result = f(entry, &mut turn(&mut self.stream, &interest, cx.now));
         self.pump_consumer(id, cx);
         Some(result)
     }
@@ -305,10 +214,8 @@ impl StreamEntry {
                         payload: delivery.payload(),
                     };
                     if !cx.out.send(account, from, message) {
-                        let visible = self.stream.committed_sequence();
                         let interest = Listeners { out: cx.out, account };
-                        let store = self.stream.store();
-                        let mut turn = Turn { store, interest: &interest, visible, now: cx.now };
+                        let mut turn = turn(&mut self.stream, &interest, cx.now);
                         let sequence = delivery.message.sequence();
                         entry.consumer.delivery_failed(&mut turn, sequence, &delivery.to);
                     }
@@ -327,15 +234,10 @@ impl StreamEntry {
                     cx.out.send(account, ClientId::API, Outgoing { reply, header, ..plain });
                 }
                 ConsumerEffect::DeadLetterReplies(subject) => {
-                    cx.out.unsubscribe_all(Target::DeadLetter(id));
+                    let target = Target::DeadLetter(id);
+                    cx.out.unsubscribe_all(target);
                     if let Some(subject) = subject {
-                        cx.out.subscribe(
-                            account,
-                            ClientId::API,
-                            &subject,
-                            None,
-                            Target::DeadLetter(id),
-                        );
+                        cx.out.subscribe(account, ClientId::API, &subject, None, target);
                     }
                 }
                 ConsumerEffect::Advisory(advisory) => {
@@ -375,8 +277,8 @@ impl StreamEntry {
             entry.queued = true;
             cx.ready.push(Runnable::Consumer(id));
         }
-        if needs_task && self.uncounted.insert(id) {
-            self.lag(cx);
+        if needs_task && self.consumers.record_uncounted(id) {
+            self.queue.lag(cx.backlog, cx.ready);
         }
         for (first, last) in acked {
             self.release_acked(first, last, cx);
@@ -384,7 +286,7 @@ impl StreamEntry {
         for all in acked_in_bulk {
             // Only the stream's leader proposes removals.
             if !self.stream.is_replicated() || self.stream.leads() {
-                self.release_later(Release::Acknowledged(all), cx);
+                self.queue.push_release(Release::Acknowledged(all), cx.backlog, cx.ready);
             }
         }
         if let Some(from) = review {
@@ -404,7 +306,7 @@ impl StreamEntry {
         }
         let has_slow_read = entry.consumer.has_slow_read();
         if self.is_busy() || !self.stream.replica_status().is_consistent {
-            return self.parked.push(Runnable::Consumer(id));
+            return self.queue.park(Runnable::Consumer(id));
         }
         if has_slow_read {
             return self.spawn_lookup(id, cx);
@@ -417,7 +319,7 @@ impl StreamEntry {
             entry.queued
         });
         if waits == Some(true) {
-            self.parked.push(Runnable::Consumer(id));
+            self.queue.park(Runnable::Consumer(id));
         }
     }
 
@@ -425,34 +327,5 @@ impl StreamEntry {
     pub(super) fn tick_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         self.with_consumer(id, cx, |entry, turn| entry.consumer.tick(turn));
         self.write_consumer(id, cx);
-    }
-
-    /// Tells the next consumer of a new retention policy, and the stream of that consumer's filters. Returns how many
-    /// filters that were; `None` if all consumers know.
-    fn notify_retention(&mut self) -> Option<usize> {
-        let id = self.notifications.unaware.pop()?;
-        let (retention, mut told) = (self.stream.config().retention, 1);
-        let count = self.consumers.public_count() as u64;
-        if let Some(entry) = self.consumers.get_mut(id) {
-            entry.consumer.follow_retention(retention);
-            if retention == RetentionPolicy::Interest {
-                for filter in filters_of(entry.consumer.config()) {
-                    self.stream.record_interest(filter.as_bytes(), true, count);
-                    told += 1;
-                }
-            }
-        }
-        if self.notifications.unaware.is_empty() {
-            self.notifications.unaware = Vec::new();
-            self.stream.complete_interest();
-        }
-        Some(told)
-    }
-
-    /// Begins to notify the consumers of a new retention policy.
-    pub(super) fn adopt_retention(&mut self, cx: &mut ShardContext<'_>) {
-        self.notifications.unaware = self.consumers.ids().collect();
-        self.stream.restart_interest(self.consumers.is_empty());
-        self.pump_stream(cx);
     }
 }

@@ -1,39 +1,44 @@
 //! The entries of a shard: each stream with its store and its consumers. No entry reaches another.
 
 use super::accounts::account::Account;
+use super::api::info::InfoOptions;
 use super::api::overload::Burst;
 use super::assets::subscriptions::Subscriptions;
+use super::assets::update::Updated;
 use super::commit::group_commit::SyncState;
 use super::commit::pending_replies::PendingReply;
 use super::consumer_set::Parents;
-use super::effects::Notifications;
+use super::notifications::Notifications;
 use super::replica::consumer_state::StateWrites;
-use super::replica::stream::Changed;
-use super::scheduler::run_queue::Runnable;
-use super::scheduler::slow_read::ReaderQueue;
+use super::scheduler::readers::Readers;
 use super::scheduler::store_jobs::Maintenance;
-use super::scheduler::store_queue::{Phase, StoreQueue};
+use super::scheduler::store_queue::{Input, Phase, StoreQueue};
+use super::tracing::Tracer;
 use super::{
-    AssetId, ById, Closing, ConsumerId, ConsumerSet, Incoming, ShardContext, StreamId, StreamView,
-    Target, Trace,
+    AssetId, ById, Closing, ConsumerId, ConsumerSet, Incoming, NoRequester, ShardContext, StreamId,
+    StreamKey, StreamView, Target, Trace,
 };
-use crate::config::{RetentionPolicy, StorageType, StreamConfig};
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::level;
+use crate::api::responses::StreamInfo;
+use crate::config::{RetentionPolicy, StorageType};
+use crate::consumer::ConsumerInfo;
 use crate::consumer::store::files::ConsumerDirectory;
 use crate::consumer::subjects::acked_consumer_v2;
-use crate::store::error::StoreError;
+use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{Inbound, LARGE, Origin, Stream, SubscriptionId};
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
-use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
 /// The bytes from which a stream is large, however few messages it has.
 const LARGE_BYTES: u64 = 8 << 20;
 
-/// A stream with its store and its consumers, and the shard's state for them.
+/// A stream with its store and its consumers. It passes input and effects between the stream's
+/// engine, the consumers' engines and its other parts, each of which keeps its own state.
 ///
-/// Invariant: while it has a `store_queue`, all its input goes through that, so nothing overtakes.
+/// Invariant: the stream's next effect is taken only when all consumers have had the last one.
 pub struct StreamEntry {
     pub(super) id: StreamId,
     pub(super) account: String,
@@ -41,80 +46,61 @@ pub struct StreamEntry {
     pub(super) stream: Stream,
     pub(super) consumers: ConsumerSet,
     pub(super) subscriptions: Subscriptions,
+    pub(super) queue: StoreQueue,
+    pub(super) readers: Readers,
+    pub(super) notifications: Notifications,
+    pub(super) maintenance: Maintenance,
+    pub(super) saving: StateWrites,
+    pub(super) tracer: Tracer,
+    burst: Burst,
+    /// The last turn has left notifications or effects.
+    pub(super) is_cut_short: bool,
+    /// Its replies to direct gets that wait for a turn.
+    pub(super) unfinished_gets: usize,
     /// What it has added to the usage of its server and its tier.
     pub(super) used_bytes: i64,
-    /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack subjects.
-    pub(super) takes_acks: bool,
     /// The directory of its consumers' files, once the first consumer is created.
     pub(super) consumer_directory: Option<Arc<ConsumerDirectory>>,
+    /// What its info shows of the cluster, if there is one.
+    cluster: Option<Box<StreamView>>,
+    /// Consumers that have left it because it is being unloaded.
+    pub(super) closing: Closing,
     pub(super) sync: SyncState,
-    /// The current burst of messages.
-    pub(super) burst: Burst,
-    pub(super) maintenance: Maintenance,
     /// The stream's creation is not durable yet.
     pub(super) is_new: bool,
     /// Replies of the API that wait for a sync.
     pub(super) responses: ThinVec<PendingReply>,
     /// The number of publish answers that wait for a sync.
     pub(super) held: usize,
-    /// Consumers and other work that wait for the stream: the next message is not durable yet, or a task has the store.
-    pub(super) parked: Vec<Runnable>,
-    /// Input that arrived while its store was lent; kept until the stream has caught up.
-    pub(super) store_queue: Option<Box<StoreQueue>>,
-    pub(super) notifications: Notifications,
-    /// Consumers whose pending messages must be counted or indexed, which takes long.
-    pub(super) uncounted: BTreeSet<ConsumerId>,
-    /// New replicated consumers that lead once a task has found their start.
-    pub(super) unstarted: VecDeque<ConsumerId>,
-    /// What its info shows of the cluster, if there is one.
-    pub(super) cluster: Option<Box<StreamView>>,
-    /// Consumers that have left it because it is being unloaded.
-    pub(super) closing: Closing,
-    /// Why a task has failed to apply a committed configuration or to create a consumer, until the cluster asks.
-    pub(super) failed_update: Option<StoreError>,
-    /// What a task has changed in its replica, until the cluster asks.
-    pub(super) changed: Option<Box<Changed>>,
-    /// Who has had its store for reading, and who is next.
-    pub(super) readers: ReaderQueue,
-    /// The trace of the message that it is handling in steps.
-    pub(super) trace: Option<Box<Trace>>,
-    /// The work on the files of its consumers that are replicas.
-    pub(super) saving: StateWrites,
-    /// See [`StreamEntry::set_remote_consumers`].
-    pub(super) remote_consumers: Vec<crate::backup::ConsumerBackup>,
 }
 
 impl StreamEntry {
     pub(crate) fn new(id: StreamId, account: &str, stream: Stream) -> StreamEntry {
+        let name = stream.config().name.clone();
         StreamEntry {
             id,
+            subscriptions: Subscriptions::new(id, StreamKey::new(account, &name)),
             account: account.to_owned(),
-            name: stream.config().name.clone(),
+            name,
             stream,
             consumers: ConsumerSet::new(),
-            subscriptions: Subscriptions::default(),
-            used_bytes: 0,
-            takes_acks: false,
-            consumer_directory: None,
-            sync: SyncState::default(),
-            burst: Burst::default(),
+            queue: StoreQueue::new(id),
+            readers: Readers::default(),
+            notifications: Notifications::default(),
             maintenance: Maintenance::default(),
+            saving: StateWrites::default(),
+            tracer: Tracer::default(),
+            burst: Burst::default(),
+            is_cut_short: false,
+            unfinished_gets: 0,
+            used_bytes: 0,
+            consumer_directory: None,
+            cluster: None,
+            closing: Closing::default(),
+            sync: SyncState::default(),
             is_new: false,
             responses: ThinVec::new(),
             held: 0,
-            parked: Vec::new(),
-            store_queue: None,
-            notifications: Notifications::default(),
-            uncounted: BTreeSet::new(),
-            unstarted: VecDeque::new(),
-            cluster: None,
-            closing: Closing::default(),
-            failed_update: None,
-            changed: None,
-            readers: ReaderQueue::default(),
-            trace: None,
-            saving: StateWrites::default(),
-            remote_consumers: Vec::new(),
         }
     }
 
@@ -123,16 +109,60 @@ impl StreamEntry {
         self.id
     }
 
+    /// Its account and name.
+    pub fn key(&self) -> StreamKey {
+        StreamKey::new(&self.account, &self.name)
+    }
+
     /// Its consumers.
     pub fn consumers(&self) -> &ConsumerSet {
         &self.consumers
+    }
+
+    /// The same, for changes.
+    pub fn consumers_mut(&mut self) -> &mut ConsumerSet {
+        &mut self.consumers
+    }
+
+    /// Sets what the next infos of a stream show of the cluster.
+    pub fn show_stream(&mut self, view: StreamView) {
+        self.cluster = Some(Box::new(view));
+    }
+
+    /// The stream with its state.
+    pub(crate) fn stream_info(
+        &self,
+        shown: InfoOptions,
+        cx: &ShardContext<'_>,
+    ) -> StreamInfo<StreamSourceInfo> {
+        shown.stream_info(&self.stream, self.consumers.public_count(), self.cluster.as_deref(), cx)
+    }
+
+    /// The same as lists show it.
+    pub fn listed_stream(&self, cx: &ShardContext<'_>) -> StreamInfo<StreamSourceInfo> {
+        self.stream_info(InfoOptions { cluster: true, ..InfoOptions::default() }, cx)
+    }
+
+    /// A consumer with its state; with `versions`, as responses show it.
+    pub fn consumer_info(
+        &mut self,
+        id: ConsumerId,
+        versions: bool,
+        cx: &mut ShardContext<'_>,
+    ) -> Option<ConsumerInfo> {
+        let mut info = self.with_consumer(id, cx, |entry, turn| entry.consumer.info(turn))?;
+        info.cluster = self.consumers.get(id).and_then(|entry| entry.cluster.clone());
+        if versions && let Some(config) = &mut info.config {
+            level::add_dynamic(&mut config.metadata);
+        }
+        Some(info)
     }
 
     /// Handles a message for the stream or one of its consumers, whose turn it is.
     pub(crate) fn receive(&mut self, target: Target, message: Incoming, cx: &mut ShardContext<'_>) {
         let Incoming { subject, reply, header, payload } = &message;
         match target {
-            Target::Publish(_) => self.publish(message, cx),
+            Target::Publish(_) => self.publish(message, None, cx),
             Target::Source(_, source) => self.source_message(source, message, cx),
             Target::DirectGet(_) => self.direct_get(&message, None, cx),
             Target::DirectGetLast(_) => self.direct_get(&message, Some(last_subject(subject)), cx),
@@ -171,30 +201,48 @@ impl StreamEntry {
         }
     }
 
-    /// Whether a job has its store.
-    pub(crate) fn is_leased(&self) -> bool {
-        self.store_queue.as_ref().is_some_and(|queue| queue.is_leased())
-    }
-
     /// Whether work on the stream must wait: a job has its store, or its consumers are not up to date.
     pub(crate) fn is_busy(&self) -> bool {
-        self.store_queue.as_ref().is_some_and(|queue| queue.is_busy())
+        self.queue.is_busy()
     }
 
-    /// Whether a reader may lease the store now.
-    pub(crate) fn can_lend_to_reader(&self) -> bool {
-        self.store_queue.as_ref().is_none_or(|queue| queue.can_lend_to_reader())
+    /// Suspends a stream until [`StreamEntry::begin_stream`], so that its consumers can be opened in several turns.
+    pub fn suspend(&mut self, cx: &mut ShardContext<'_>) {
+        self.queue.suspend(Phase::Starting, cx.backlog);
     }
 
-    /// Lets everything that has waited for a reader's job go before the next such job.
-    pub(crate) fn owe_turn(&mut self) {
-        if let Some(queue) = &mut self.store_queue {
-            queue.owe_turn();
+    /// Whether a stream is suspended in that way.
+    pub fn is_starting(&self) -> bool {
+        self.queue.phase() == Phase::Starting
+    }
+
+    /// Starts a stream once its consumers are recovered.
+    pub fn begin_stream(&mut self, cx: &mut ShardContext<'_>) {
+        self.release_opened(cx);
+        self.queue.resume(cx.ready);
+        self.stream.start(cx.now);
+        self.mark_dirty(cx);
+        self.pump_stream(cx);
+    }
+
+    /// Makes the stream's subscriptions match its configuration. Many changes take several turns, and messages and
+    /// requests for the stream wait until then.
+    pub(crate) fn update_subscriptions(&mut self, cx: &mut ShardContext<'_>) {
+        self.subscriptions.update(&self.stream, cx);
+        if !self.change_subjects(cx) {
+            self.queue.hold_input(cx.backlog, cx.ready);
         }
     }
 
-    pub(crate) fn phase(&self) -> Phase {
-        self.store_queue.as_ref().map_or(Phase::Running, |queue| queue.phase())
+    /// Applies a bounded number of those changes. Returns whether all are done.
+    pub(crate) fn change_subjects(&mut self, cx: &mut ShardContext<'_>) -> bool {
+        let delays_replies = self.subscriptions.is_changing() && !self.responses.is_empty();
+        self.subscriptions.apply_changes(cx);
+        let is_done = !self.subscriptions.is_changing();
+        if is_done && delays_replies {
+            self.mark_dirty(cx);
+        }
+        is_done
     }
 
     /// Whether work on its store may take long.
@@ -225,18 +273,29 @@ impl StreamEntry {
         cx.accounts.add_usage(&self.account, self.stream.config(), delta);
     }
 
-    /// Handles a message on one of a stream's subjects.
-    fn publish(&mut self, message: Incoming, cx: &mut ShardContext<'_>) {
-        let Some(message) = self.unless_prefetching(Target::Publish(self.id), message, cx) else {
-            return;
-        };
-        if self.takes(&message, cx.settings, cx.requests.arrival(cx.now)) {
-            self.stream.start_publish(inbound(message, Origin::Client), cx.now);
-            if let Some(job) = self.stream.awaited() {
-                return self.spawn_commit(job, cx);
-            }
-            self.mark_dirty(cx);
+    /// Handles a message on one of a stream's subjects, whose turn it is.
+    pub(super) fn publish(
+        &mut self,
+        message: Incoming,
+        trace: Option<Box<Trace>>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        if self.prefetches_for(&message, cx) {
+            let input = Input::Publish { stream: self.id, message, trace };
+            return self.queue.push_front(input, cx.backlog);
         }
+        if let Some(trace) = trace {
+            self.tracer.publish(inbound(message, Origin::Client), trace, &mut self.stream, cx.now);
+        } else if self.burst.takes_message(&message, cx.settings, cx.requests.arrival(cx.now)) {
+            self.stream.start_publish(inbound(message, Origin::Client), cx.now);
+        } else {
+            self.stream.dropped(&message.reply);
+            return self.pump_stream(cx);
+        }
+        if let Some(job) = self.stream.awaited() {
+            return self.spawn_commit(job, cx);
+        }
+        self.mark_dirty(cx);
         self.pump_stream(cx);
     }
 
@@ -247,10 +306,10 @@ impl StreamEntry {
         message: Incoming,
         cx: &mut ShardContext<'_>,
     ) {
-        let Some(message) = self.unless_prefetching(Target::Source(self.id, source), message, cx)
-        else {
-            return;
-        };
+        if self.prefetches_for(&message, cx) {
+            let input = Input::message(Target::Source(self.id, source), "", message, &NoRequester);
+            return self.queue.push_front(input, cx.backlog);
+        }
         if !self.subscriptions.has_source(source) {
             return;
         }
@@ -259,8 +318,12 @@ impl StreamEntry {
         self.pump_stream(cx);
     }
 
-    /// Applies a configuration that the stream's store already has.
-    pub(crate) fn adopt_config(&mut self, config: StreamConfig, cx: &mut ShardContext<'_>) {
+    /// Applies a configuration that was given to the stream's store. It is too late to refuse it, even after an error.
+    pub(crate) fn adopt_config(
+        &mut self,
+        Updated { config, stored }: Updated,
+        cx: &mut ShardContext<'_>,
+    ) -> Result<(), ApiError> {
         cx.catalog.assignments().assign(&self.account, &config);
         let old = self.stream.config();
         let changes_retention = old.retention != config.retention;
@@ -273,12 +336,14 @@ impl StreamEntry {
         self.stream.adopt_config(config, cx.now);
         self.update_subscriptions(cx);
         if changes_retention {
-            self.adopt_retention(cx);
+            self.notifications.begin_retention(&mut self.stream, &self.consumers);
+            self.pump_stream(cx);
         }
         if becomes_interest {
             self.release_from(StreamSequence::ZERO, cx);
         }
         self.pump_stream(cx);
+        stored.map_err(|error| ErrorKind::StreamUpdate.with(error))
     }
 }
 
@@ -366,7 +431,7 @@ impl StreamEntries {
             assert_eq!(consumers.len(), names.len(), "names of consumers");
             consumers.values().for_each(|found| found.consumer.check_invariants());
             // A stream in the middle of long work checks itself when that has ended.
-            if entry.store_queue.is_none() {
+            if !entry.queue.is_open() {
                 entry.stream.check_invariants();
             }
         }
@@ -376,7 +441,7 @@ impl StreamEntries {
 }
 
 /// A message for the engine of a stream.
-pub(crate) fn inbound(message: Incoming, from: Origin) -> Inbound {
+fn inbound(message: Incoming, from: Origin) -> Inbound {
     let Incoming { subject, reply, header, payload } = message;
     Inbound { subject, reply, header, payload, from }
 }

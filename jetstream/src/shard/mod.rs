@@ -34,6 +34,7 @@ mod exchange;
 mod host;
 mod ids;
 mod monitor;
+mod notifications;
 mod recovery;
 mod replica;
 mod scheduler;
@@ -48,9 +49,9 @@ mod tests;
 pub use crate::util::parallel::ParallelFor;
 pub use accounts::account::{AccountSpec, Accounts};
 pub use accounts::usage::Tiers;
+pub use api::announce::{Announcement, ReplyTo};
 pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
-pub use assets::assignments::{Announcement, ReplyTo};
 pub use assets::delete::Closing;
 pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
 pub use consumer_set::{ConsumerEntry, ConsumerSet};
@@ -68,7 +69,7 @@ pub use monitor::{
 pub use recovery::files::Files;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use replica::consumer::DecodedState;
-pub use replica::outbox::{ClusterOutbox, ShardEvent};
+pub use replica::outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use scheduler::job::Job;
 pub use settings::{Commit, Keys, Settings};
 pub use tracing::Trace;
@@ -376,7 +377,7 @@ impl Shard {
             assert!(is_assigned, "'{account} > {name}' has no assignment");
         }
         self.streams.check_invariants();
-        let busy = self.streams.values().filter(|entry| entry.store_queue.is_some()).count();
+        let busy = self.streams.values().filter(|entry| entry.queue.is_open()).count();
         assert_eq!(self.backlog.queue_count(), busy as u64, "streams whose messages have to wait");
         let held: usize = self.streams.values().map(|entry| entry.held).sum();
         assert_eq!(self.replies.publish_acks(), held, "pending acknowledgements");

@@ -317,7 +317,9 @@ impl Shard {
         if wanted.streams {
             let (page, rest) = self.page_of_details(&account.streams, wanted, from);
             let details = page.into_iter().filter_map(|(id, consumers)| {
-                self.with_stream(id, now, out, |it, cx| it.stream_detail(&consumers, wanted, cx))
+                self.with_stream(id, now, out, |it, cx| {
+                    StreamDetail::new(it, &consumers, wanted, cx)
+                })
             });
             (detail.stream_detail, detail.rest) = (details.collect(), rest);
         }
@@ -416,24 +418,24 @@ impl Shard {
     }
 }
 
-impl StreamEntry {
-    fn stream_detail(
-        &mut self,
+impl StreamDetail {
+    fn new(
+        entry: &mut StreamEntry,
         consumers: &[ConsumerId],
         wanted: &DetailOptions,
         cx: &mut ShardContext<'_>,
     ) -> StreamDetail {
-        let info = self.stream_info(InfoOptions { cluster: true, ..InfoOptions::default() }, cx);
-        let name = self.name.clone();
+        let info = entry.stream_info(InfoOptions { cluster: true, ..InfoOptions::default() }, cx);
+        let name = entry.name.clone();
         // The info of a clustered stream counts the consumers of all servers.
-        let public = self.consumers.public_count();
+        let public = entry.consumers.public_count();
         let state = StreamState { consumers: public as u64, ..info.state };
         let (mut shown, mut direct) = (Vec::new(), Vec::new());
         work_counter::count((1 + consumers.len()) * STEPS_OF_A_DETAIL);
         for &consumer in consumers {
             let is_direct =
-                self.consumers.get(consumer).is_some_and(|c| c.consumer.config().direct);
-            let Some(mut info) = self.consumer_info(consumer, false, cx) else { continue };
+                entry.consumers.get(consumer).is_some_and(|c| c.consumer.config().direct);
+            let Some(mut info) = entry.consumer_info(consumer, false, cx) else { continue };
             if !wanted.config {
                 info.config = None;
             }

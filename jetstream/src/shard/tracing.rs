@@ -1,9 +1,8 @@
 //! Traced messages for streams. They wait for tasks like other messages, and their traces with them.
 
-use super::entry::inbound;
-use super::scheduler::store_queue::Input;
-use super::{Incoming, ShardContext, StreamEntry};
-use crate::stream::{Origin, Traced};
+use super::Incoming;
+use crate::stream::{Inbound, Stream, Traced};
+use crate::util::time::Timestamp;
 
 /// The header that asks for traces, and its value where a message is not traced any further.
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";
@@ -23,6 +22,14 @@ impl Trace {
         Box::new(Trace { only, report: Some(Box::new(report)) })
     }
 
+    /// Keeps the deliveries of the stored message out of this trace.
+    pub(super) fn exclude_deliveries(&self, message: &mut Incoming) {
+        if !self.only {
+            let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
+            message.header = parser::headers::set_unique(&message.header, key, disabled).into();
+        }
+    }
+
     fn report(&mut self, stream: &str, traced: &Traced) {
         if let Some(report) = self.report.take() {
             report(stream, traced);
@@ -36,52 +43,45 @@ impl Drop for Trace {
     }
 }
 
-impl StreamEntry {
-    /// Reports on the traced message that the stream has handled, if there is one.
-    pub(super) fn end_trace(&mut self) {
-        if let Some(traced) = self.stream.take_traced()
-            && let Some(mut trace) = self.trace.take()
+/// The trace of the message that a stream is handling, which may take several turns.
+#[derive(Default)]
+pub(super) struct Tracer(Option<Box<Trace>>);
+
+impl Tracer {
+    /// Hands a traced message to its stream.
+    pub fn publish(
+        &mut self,
+        message: Inbound,
+        trace: Box<Trace>,
+        stream: &mut Stream,
+        now: Timestamp,
+    ) {
+        stream.start_traced(message, trace.only, now);
+        self.0 = Some(trace);
+        self.report(stream);
+    }
+
+    /// Reports on that message, if the stream has handled it.
+    pub fn report(&mut self, stream: &mut Stream) {
+        if let Some(traced) = stream.take_traced()
+            && let Some(mut trace) = self.0.take()
         {
-            trace.report(&self.name, &traced);
+            trace.report(&stream.config().name, &traced);
         }
     }
+}
 
-    /// Handles a traced message whose turn it is.
-    pub(super) fn publish_traced(
-        &mut self,
-        message: Incoming,
-        trace: Box<Trace>,
-        cx: &mut ShardContext<'_>,
-    ) {
-        if self.prefetches_for(&message, cx) {
-            return self.queue_first(Input::Traced { stream: self.id, message, trace }, cx);
-        }
-        self.stream.start_traced(inbound(message, Origin::Client), trace.only, cx.now);
-        self.trace = Some(trace);
-        self.end_trace();
-        if let Some(job) = self.stream.awaited() {
-            return self.spawn_commit(job, cx);
-        }
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Handles a traced message, or queues it behind the input that waits.
-    pub(super) fn receive_traced(
-        &mut self,
-        mut message: Incoming,
-        trace: Box<Trace>,
-        cx: &mut ShardContext<'_>,
-    ) {
-        if !trace.only {
-            // Deliveries of the stored message are not part of this trace.
-            let (key, disabled) = (TRACE_DESTINATION, TRACE_DISABLED);
-            message.header = parser::headers::set_unique(&message.header, key, disabled).into();
-        }
-        if self.store_queue.is_some() {
-            self.queue_last(Input::Traced { stream: self.id, message, trace }, cx);
-        } else {
-            self.publish_traced(message, trace, cx);
-        }
+    #[test]
+    fn a_trace_is_reported_once_whether_it_is_handled_or_dropped() {
+        let (sender, reports) = std::sync::mpsc::channel();
+        let [mut handled, dropped] = [sender.clone(), sender]
+            .map(|to| Trace::new(false, move |stream, _| drop(to.send(stream.to_owned()))));
+        handled.report("S", &Traced::default());
+        drop((handled, dropped));
+        assert!(reports.iter().eq(["S", ""]));
     }
 }

@@ -40,7 +40,9 @@ impl Shard {
         }
         match self.queued_stream(target, account, &message.subject) {
             Some(id) => {
-                _ = self.with_stream(id, now, out, |it, cx| it.queue_last(input(message), cx))
+                _ = self.with_stream(id, now, out, |it, cx| {
+                    it.queue.push_back(input(message), cx.backlog)
+                })
             }
             None => self.receive(target, account, message, requester, now, out),
         }
@@ -76,14 +78,21 @@ impl Shard {
     pub fn received_traced(
         &mut self,
         target: Target,
-        message: Incoming,
+        mut message: Incoming,
         trace: Box<Trace>,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
         self.debug_check();
         if let (Target::Publish(id), None) = (target, &self.failed) {
-            self.with_stream(id, now, out, |it, cx| it.receive_traced(message, trace, cx));
+            trace.exclude_deliveries(&mut message);
+            let trace = Some(trace);
+            self.with_stream(id, now, out, |it, cx| match it.queue.is_open() {
+                true => {
+                    it.queue.push_back(Input::Publish { stream: id, message, trace }, cx.backlog)
+                }
+                false => it.publish(message, trace, cx),
+            });
         }
     }
 
@@ -155,10 +164,11 @@ impl Shard {
                 }
                 Some(Runnable::Step(next)) => self.run_step(next, now, out),
                 Some(Runnable::Stream(id))
-                    if self.entry(id).is_none_or(|it| it.store_queue.is_none()) => {}
+                    if self.entry(id).is_none_or(|it| !it.queue.is_open()) => {}
                 Some(Runnable::Stream(id)) => {
                     self.run_stream(id, now, out);
-                    if self.entry_mut(id).is_some_and(StreamEntry::yields_to_replica) {
+                    if self.entry_mut(id).is_some_and(|it| it.readers.yields_to_replica(&it.queue))
+                    {
                         return;
                     }
                 }
@@ -192,9 +202,10 @@ impl Shard {
                 Asset::Snapshot(id) => self.context(now, out).with_snapshot(id, Snapshot::tick),
                 Asset::Restore(id) => _ = self.with_restore(id, now, out, Restoring::tick),
                 Asset::Consumer(id) => {
-                    self.with_stream(id, now, out, |entry, cx| match entry.busy_queue() {
-                        Some(queue) => queue.record_due(id),
-                        None => entry.tick_consumer(id, cx),
+                    self.with_stream(id, now, out, |entry, cx| {
+                        if !entry.queue.defer_tick(id) {
+                            entry.tick_consumer(id, cx);
+                        }
                     });
                 }
             }
@@ -284,7 +295,7 @@ impl Shard {
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
         // The effects that were left for later turns include acknowledgements of stored messages.
         let has_effects = |it: &&StreamEntry| {
-            it.notifications.is_cut_short() && !it.is_leased() && it.phase() == Phase::Running
+            it.is_cut_short && !it.queue.is_leased() && it.queue.phase() == Phase::Running
         };
         while let Some(id) = self.streams.values().filter(has_effects).map(StreamEntry::id).min() {
             self.with_stream(id, now, out, StreamEntry::catch_up);
@@ -319,7 +330,7 @@ impl Shard {
     /// Ends all subscriptions.
     fn leave(&mut self, now: Timestamp, out: &mut dyn Host) {
         for id in self.accounts.stream_ids() {
-            self.with_stream(id, now, out, |it, cx| it.unsubscribe_all(cx));
+            self.with_stream(id, now, out, |it, cx| it.subscriptions.end(it.consumers.ids(), cx));
         }
         let transfers = self.snapshots.targets().chain(self.restores.targets());
         transfers.chain([Target::Api]).for_each(|target| out.unsubscribe_all(target));

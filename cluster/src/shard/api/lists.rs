@@ -21,7 +21,8 @@ use jetstream::api::responses::{
     StreamNames,
 };
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing, StreamEntry};
+use jetstream::gojson;
+use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing};
 use jetstream::types::StreamState;
 use jetstream::util::random::Random;
 use serde::Deserialize;
@@ -352,10 +353,10 @@ fn info_of(asset: &Asset, assets: &Assets, cx: &mut ClusterContext<'_>) -> Optio
     show_asset(asset, None, assets, cx);
     let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
     match &asset.consumer {
-        None => cx.with_stream(stream, StreamEntry::listed_stream)?,
+        None => gojson::to_vec(&cx.with_stream(stream, |it, cx| it.listed_stream(cx))?).ok(),
         Some(name) => {
             let id = cx.engine.hosted_consumer(stream, name)?;
-            cx.with_stream(id, |it, cx| it.listed_consumer(id, cx))?
+            gojson::to_vec(&cx.with_stream(id, |it, cx| it.consumer_info(id, false, cx))??).ok()
         }
     }
 }

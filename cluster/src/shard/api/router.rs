@@ -524,7 +524,7 @@ impl Router {
         match remote.collect(&wanted, &cx.settings.system_account, cx.time, cx.out) {
             Ok(consumers) => {
                 if let Some(entry) = cx.engine.entry_mut(id) {
-                    entry.set_remote_consumers(consumers);
+                    entry.consumers_mut().set_remote(consumers);
                 }
                 request.pass_on(cx);
             }

@@ -4,6 +4,10 @@
 //! busy wait without blocking other streams. The streams of an account that is not loaded are queued again when it
 //! loads.
 //!
+//! A change that has started a job or needs more turns is [`Poll::Pending`]. It is then carried out
+//! again from its beginning, because the assignments and the stream may have changed meanwhile. So
+//! each of its steps finds out whether it is done already.
+//!
 //! Invariant: a change is repeated until it is carried out in full, and a scale-down deletes a log
 //! only after the asset's own files hold its state.
 
@@ -13,7 +17,7 @@ use super::orphans::{self, Orphans};
 use super::replies::Reply;
 use super::restore::Restores;
 use super::scale_down_marker::ScaleDownMarker;
-use super::{Assets, Files};
+use super::{Assets, Files, ready_if};
 use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
@@ -24,10 +28,14 @@ use crate::shard::control::asset;
 use crate::shard::monitor::peer_changes;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
-use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, Level, StreamEntry, StreamId};
-use jetstream::store::error::StoreResult;
+use jetstream::shard::{
+    AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
+};
+use jetstream::store::Store;
+use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::stream::Stream;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::{Poll, ready};
 
 /// Assets that are opened or removed in one turn.
 const CHANGES_PER_TURN: usize = 8;
@@ -43,15 +51,41 @@ fn stream_of(change: &Change) -> Asset {
     asset(account, stream, None)
 }
 
-/// Carries out the changes of the [`ChangeQueue`](super::changes::ChangeQueue); see the module.
-#[derive(Default)]
-pub(crate) struct Hosting {
-    /// The change that is being carried out was assigned before this server started.
+/// The stream or consumer that a change is about.
+fn asset_of(change: &Change) -> Asset {
+    let mut changed = stream_of(change);
+    if let Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) = change {
+        changed.consumer = Some(consumer.name.clone());
+    }
+    changed
+}
+
+/// The circumstances of one attempt to carry out a change.
+struct Attempt {
+    origin: Origin,
+    /// The asset was assigned before this server started.
     is_starting: bool,
-    /// It is repeated after the task of [`Hosting::syncs_first`].
+    /// The job of [`sync_first`] has ended.
     has_synced: bool,
     /// See [`Hosting::host_queued`].
     is_settling: bool,
+    /// Why the job of the last attempt has failed.
+    failed_job: Option<ApiError>,
+}
+
+impl Attempt {
+    /// Whether an assignment shows that a scale-down was called off. One that is read at the start
+    /// may be older than the scale-down.
+    fn keeps_log(&self, group: &Group) -> bool {
+        group.peers.len() > 1 && !self.is_starting
+    }
+}
+
+/// Carries out the changes of the [`ChangeQueue`](super::changes::ChangeQueue); see the module.
+#[derive(Default)]
+pub(crate) struct Hosting {
+    /// The errors of jobs, until their changes are carried out again.
+    failed_jobs: BTreeMap<Asset, ApiError>,
     /// The logs that consumers have left, by engine id. Each stays until its consumer's state is saved.
     retired_logs: BTreeMap<ConsumerId, String>,
     /// Accounts with streams on this server that are not loaded, and when to ask for each again.
@@ -97,13 +131,10 @@ impl Hosting {
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.is_settling = is_settling;
         if let Some((stream, consumers)) = cx.changes.pop_reopening()
             && cx.engine.entry(stream).is_some_and(StreamEntry::is_starting)
         {
-            self.is_starting = true;
-            self.reopen_consumers(stream, consumers, assets, cx);
-            self.is_starting = false;
+            self.reopen_consumers(stream, consumers, true, assets, cx);
         }
         let mut left = CHANGES_PER_TURN;
         for _ in 0..BLOCKED_PER_TURN {
@@ -113,12 +144,16 @@ impl Hosting {
             if is_behind || self.must_wait(&stream, &change, cx.time, cx) {
                 cx.changes.block(stream, change, origin, cx.time);
             } else if !cx.shards.is_disabled() {
-                self.is_starting = origin != Origin::Log;
-                self.has_synced = thaw(&stream, assets, cx);
-                self.follow(&change, origin, assets, cx);
-                (self.is_starting, self.has_synced) = (false, false);
+                let attempt = Attempt {
+                    origin,
+                    is_starting: origin != Origin::Log,
+                    has_synced: thaw(&stream, assets, cx),
+                    is_settling,
+                    failed_job: self.failed_jobs.remove(&asset_of(&change)),
+                };
+                let followed = self.follow(&change, &attempt, assets, cx);
                 cx.engine.close_opened(&stream.account, &stream.stream, cx.now, cx.out);
-                if cx.changes.is_unfinished()
+                if followed.is_pending()
                     || cx.engine.openings().is_opening(&stream.account, &stream.stream)
                 {
                     // The change is carried out again soon, and not before the store is open or closed.
@@ -177,6 +212,21 @@ impl Hosting {
         }
     }
 
+    /// The same after a job for the stream or one of its consumers has failed.
+    pub fn job_failed(
+        &mut self,
+        stream: &StreamKey,
+        consumer: Option<&str>,
+        error: ApiError,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let StreamKey { account, name } = stream;
+        if cx.changes.is_blocked(account, name) {
+            self.failed_jobs.insert(asset(account, name, consumer), error);
+        }
+        self.retry_stream(account, name, cx);
+    }
+
     fn unblock(&mut self, stream: Asset, cx: &mut ClusterContext<'_>) {
         let Some((first, since)) = cx.changes.first_blocked(&stream) else { return };
         if self.must_wait(&stream, &first, since, cx) {
@@ -203,13 +253,9 @@ impl Hosting {
 
     /// Clears the failures that a change ends. Returns why the assignment that it replaces had failed.
     fn forget_failures(&mut self, change: &Change) -> Option<String> {
-        let mut changed = stream_of(change);
-        match change {
-            Change::Stream(..) => {}
-            Change::NoStream(..) => self.failures.forget_stream(&changed.account, &changed.stream),
-            Change::Consumer(consumer, _) | Change::NoConsumer(consumer, _) => {
-                changed.consumer = Some(consumer.name.clone());
-            }
+        let changed = asset_of(change);
+        if let Change::NoStream(..) = change {
+            self.failures.forget_stream(&changed.account, &changed.stream);
         }
         self.failures.forget(&changed)
     }
@@ -242,40 +288,45 @@ impl Hosting {
     fn follow(
         &mut self,
         change: &Change,
-        origin: Origin,
+        attempt: &Attempt,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
-    ) {
+    ) -> Poll<()> {
         // Rate limits apply on the publisher's server, whichever servers host the stream.
         if let Change::Stream(stream, _) | Change::NoStream(stream, _) = change {
             let config = matches!(change, Change::Stream(..)).then_some(&stream.stream.config);
             cx.out.limit_rate(stream.account(), stream.name(), config);
         }
         let failure = self.forget_failures(change);
-        if defers(change, origin, assets, cx) {
-            return;
+        if defers(change, attempt.origin, assets, cx) {
+            return Poll::Ready(());
         }
         match change {
             Change::Stream(new, old) => {
-                self.follow_stream(new, old.as_deref(), origin, assets, cx);
+                let followed = self.follow_stream(new, old.as_deref(), attempt, assets, cx);
                 let (account, name) = (new.account(), new.name());
-                let Some(failure) = failure else { return };
-                if cx.engine.openings().is_opening(account, name) || cx.changes.is_unfinished() {
+                let Some(failure) = failure else { return followed };
+                if followed.is_pending() || cx.engine.openings().is_opening(account, name) {
                     self.failures.record(asset(account, name, None), failure);
                 } else if cx.engine.hosted(account, name).is_some() {
                     // Its consumers were skipped while it did not run.
                     cx.requeue(account, Some(name));
                 }
+                followed
             }
             Change::NoStream(gone, reply) => {
-                if origin != Origin::Recovery || orphans::set_aside_missing(gone, assets, cx) {
-                    follow_stream_removal(gone, reply, assets, cx);
+                if attempt.origin == Origin::Recovery {
+                    ready!(orphans::set_aside_missing(gone, assets, cx));
                 }
+                follow_stream_removal(gone, reply, assets, cx)
             }
             Change::Consumer(new, old) => {
-                self.follow_consumer(new, old.as_deref(), origin, assets, cx)
+                self.follow_consumer(new, old.as_deref(), attempt, assets, cx)
             }
-            Change::NoConsumer(gone, reply) => follow_consumer_removal(gone, reply, assets, cx),
+            Change::NoConsumer(gone, reply) => {
+                follow_consumer_removal(gone, reply, assets, cx);
+                Poll::Ready(())
+            }
         }
     }
 
@@ -283,21 +334,21 @@ impl Hosting {
         &mut self,
         new: &StreamAssignment,
         old: Option<&StreamAssignment>,
-        origin: Origin,
+        attempt: &Attempt,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
-    ) {
+    ) -> Poll<()> {
         let (account, name) = (new.account(), new.name());
         let stream = asset(account, name, None);
-        if origin == Origin::Unconfirmed && !is_stored_as_assigned(new, cx) {
-            return;
+        if attempt.origin == Origin::Unconfirmed && !is_stored_as_assigned(new, cx) {
+            return Poll::Ready(());
         }
-        if origin != Origin::Unconfirmed && !self.orphans.set_aside_namesake(new, assets, cx) {
-            return;
+        if attempt.origin != Origin::Unconfirmed {
+            ready!(self.orphans.set_aside_namesake(new, assets, cx));
         }
         if !new.group.has(cx.own) {
             if let Some(id) = cx.engine.hosted(account, name) {
-                cx.with_stream(id, |it, _| it.set_moved(None));
+                cx.with_stream(id, |it, _| it.consumers_mut().set_moved(None));
             }
             return assets.remove_local_stream(&stream, None, cx);
         }
@@ -306,61 +357,47 @@ impl Hosting {
             return assets.take_offline(&stream, &reason, cx);
         }
         if self.orphans.awaits_adopted_consumers(account, name, cx) {
-            return;
+            return Poll::Ready(());
         }
-        if new.restore_state.is_some() && origin == Origin::Log && old.is_none() {
-            if let Some(waiting) = self.restores.begin(new, cx) {
-                self.follow_stream(&waiting, None, origin, assets, cx);
-            }
-            return;
-        }
-        let is_replica =
-            new.group.is_replicated() || unreplayed_log(&stream, &new.group, assets, cx).is_some();
-        if cx.engine.accounts().is_enabled(account)
-            && cx.engine.open_ahead(
-                account,
-                &new.running_config(),
-                new.created,
-                is_replica,
-                cx.now,
-                cx.out,
-            )
-        {
-            return;
+        if new.restore_state.is_some() && attempt.origin == Origin::Log && old.is_none() {
+            let Some(waiting) = self.restores.begin(new, cx) else { return Poll::Ready(()) };
+            return self.follow_stream(&waiting, None, attempt, assets, cx);
         }
         let reply = Reply::of_stream(new, old);
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
         let grown = grown.map(|group| new.with_group(group));
-        match self.host_stream(grown.as_ref().unwrap_or(new), assets, cx) {
-            Ok(None) => cx.changes.repeat(),
-            Ok(Some(id)) => {
-                self.accounts.insert(account.to_owned());
-                assets.assignment_hosted(stream, id.into(), reply, cx);
-            }
-            Err(error) => {
-                if error.is(ErrorKind::NotEnabledForAccount) {
-                    self.missing_accounts.insert(account.to_owned(), cx.time + ACCOUNT_RETRY);
+        self.host_stream(grown.as_ref().unwrap_or(new), attempt, assets, cx).map(|hosted| {
+            match hosted {
+                Ok(id) => {
+                    self.accounts.insert(account.to_owned());
+                    assets.assignment_hosted(stream, id.into(), reply, cx);
                 }
-                self.failures.report(&stream, error, reply, cx);
+                Err(error) => {
+                    if error.is(ErrorKind::NotEnabledForAccount) {
+                        self.missing_accounts.insert(account.to_owned(), cx.time + ACCOUNT_RETRY);
+                    }
+                    self.failures.report(&stream, error, reply, cx);
+                }
             }
-        }
+        })
     }
 
-    /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine; `None` while a task
-    /// updates or syncs its store.
+    /// Opens or updates a stream, and joins or leaves its group. Returns its id in the engine.
     fn host_stream(
         &mut self,
         new: &StreamAssignment,
+        attempt: &Attempt,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
-    ) -> Result<Option<StreamId>, ApiError> {
+    ) -> Poll<Result<StreamId, ApiError>> {
         let stream = asset(new.account(), new.name(), None);
         if let Some(group) = unreplayed_log(&stream, &new.group, assets, cx) {
-            return self.host_stream(&new.with_group(group), assets, cx);
+            return self.host_stream(&new.with_group(group), attempt, assets, cx);
         }
         let (account, group, config) = (new.account(), &new.group, new.running_config());
         let id = match cx.engine.hosted(account, new.name()) {
             Some(id) => {
+                attempt.failed_job.clone().map_or(Ok(()), Err)?;
                 let is_update = cx.engine.stream(id).is_some_and(|it| *it.config() != config);
                 if let Some(replica) = assets.stream_replica_mut(id).filter(|_| is_update) {
                     replica.record_update();
@@ -368,13 +405,11 @@ impl Hosting {
                 let is_replica = group.is_replicated();
                 let changed =
                     cx.with_stream(id, |it, cx| it.change_hosted_stream(config, is_replica, cx));
-                if !changed.ok_or(ErrorKind::StreamNotFound)?? {
-                    return Ok(None);
-                }
+                ready!(changed.ok_or(ErrorKind::StreamNotFound)?)?;
                 id
             }
             None if !cx.engine.accounts().is_enabled(account) => {
-                return Err(ErrorKind::NotEnabledForAccount.into());
+                return Poll::Ready(Err(ErrorKind::NotEnabledForAccount.into()));
             }
             None => {
                 let (created, is_replica) = (new.created, group.is_replicated());
@@ -382,11 +417,12 @@ impl Hosting {
                     && !cx.engine.openings().is_created_ahead(account, new.name())
                     && orphans::set_aside_unsynced(account, new.name(), cx)
                 {
-                    return Ok(None);
+                    return Poll::Pending;
                 }
-                let (id, is_new) =
-                    cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out)?;
-                let is_restart = self.is_starting && created.to_timestamp() < cx.since;
+                let hosted =
+                    cx.engine.host_stream(account, config, created, is_replica, cx.now, cx.out);
+                let (id, is_new) = ready!(hosted)?;
+                let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
                 if is_new && !is_replica && is_restart {
                     peer_changes::log_recreated(new, &cx.settings.server_name, cx.out);
                 }
@@ -394,14 +430,12 @@ impl Hosting {
                     let assigned = cx.meta.assignments().stream(account, new.name());
                     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
                     changes.retain(|change| matches!(change, Change::Consumer(..)));
-                    self.reopen_consumers(id, changes.into(), assets, cx);
+                    self.reopen_consumers(id, changes.into(), attempt.is_starting, assets, cx);
                 }
                 id
             }
         };
-        if self.syncs_first(id, new, assets, cx) {
-            return Ok(None);
-        }
+        ready!(sync_first(id, new, attempt, assets, cx));
         if !group.is_replicated() && assets.replicas().group_id(id).is_some() {
             // The log is about to be deleted.
             let synced = cx.engine.replica(id).map(Stream::sync).transpose();
@@ -409,7 +443,7 @@ impl Hosting {
             cx.with_stream(id, StreamEntry::release_replica);
         }
         let has_left = assets.leave_replaced_group(id.into(), group, cx);
-        if has_left || self.keeps_log(group) {
+        if has_left || attempt.keeps_log(group) {
             ScaleDownMarker::of(&stream, cx.engine).clear();
         }
         if assets.replicas().group_id(id).is_none() {
@@ -422,14 +456,14 @@ impl Hosting {
             }
         }
         if let Some(running) = assets.replicas().group_id(id) {
-            assets.replicas_mut().reassign(running, group, self.is_settling, cx);
+            assets.replicas_mut().reassign(running, group, attempt.is_settling, cx);
         } else if group.is_replicated() {
             if cx.with_stream(id, StreamEntry::spawn_replicate).unwrap_or(false) {
-                return Ok(None);
+                return Poll::Pending;
             }
-            assets.join_stream(id, new, self.is_starting, cx);
+            assets.join_stream(id, new, attempt.is_starting, cx);
         }
-        Ok(Some(id))
+        Poll::Ready(Ok(id))
     }
 
     /// Reopens a bounded number of an unreplicated stream's consumers, and starts the stream after the last one: it must
@@ -438,13 +472,22 @@ impl Hosting {
         &mut self,
         stream: StreamId,
         mut consumers: VecDeque<Change>,
+        is_starting: bool,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
     ) {
-        cx.with_stream(stream, StreamEntry::suspend_hosted_stream);
+        cx.with_stream(stream, StreamEntry::suspend);
+        let attempt = Attempt {
+            origin: Origin::Unconfirmed,
+            is_starting,
+            has_synced: false,
+            is_settling: false,
+            failed_job: None,
+        };
         for change in consumers.drain(..consumers.len().min(CHANGES_PER_TURN)) {
             if let Change::Consumer(consumer, _) = change {
-                self.follow_consumer(&consumer, None, Origin::Unconfirmed, assets, cx);
+                // The consumer's own change follows, and finishes what is pending.
+                let _ = self.follow_consumer(&consumer, None, &attempt, assets, cx);
             }
         }
         if consumers.is_empty() {
@@ -454,46 +497,17 @@ impl Hosting {
         }
     }
 
-    /// Starts a task that syncs a stream and clears its [`ScaleDownMarker`], if the assignment needs that. Returns whether it did.
-    /// The replica applies nothing until the change is repeated, so nothing is left to sync then.
-    fn syncs_first(
-        &mut self,
-        id: StreamId,
-        new: &StreamAssignment,
-        assets: &mut Assets,
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
-        let keeps_log = self.keeps_log(&new.group);
-        let Some(replica) = assets.stream_replica_mut(id).filter(|_| !self.has_synced) else {
-            return false;
-        };
-        let file = ScaleDownMarker::of(&asset(new.account(), new.name(), None), cx.engine);
-        let is_needed = !new.group.is_replicated()
-            || ((keeps_log || replica.group() != new.group.name) && file.read().is_some());
-        let is_frozen = is_needed
-            && cx
-                .with_stream(id, |it, cx| it.spawn_sync(move || file.clear(), cx))
-                .unwrap_or(false);
-        replica.set_frozen(is_frozen);
-        is_frozen
-    }
-
-    /// Whether an assignment shows that a scale-down was called off. One that is read at the start
-    /// may be older than the scale-down.
-    fn keeps_log(&self, group: &Group) -> bool {
-        group.peers.len() > 1 && !self.is_starting
-    }
-
     /// Moves a consumer's state from a log that ends with this server as its only member to the
-    /// consumer's files, and only then deletes the log. Returns `false` while a task does that.
+    /// consumer's files, and only then deletes the log.
     fn retire_consumer_log(
         &mut self,
         id: ConsumerId,
         file: ScaleDownMarker,
         group: &Group,
+        attempt: &Attempt,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
-    ) -> StoreResult<bool> {
+    ) -> Poll<Result<(), ApiError>> {
         let mut retired = self.retired_logs.remove(&id);
         if let Some(number) = assets.replicas().group_id(id)
             && let Some(log) = assets.registry().get(number).map(|found| found.group.clone())
@@ -501,54 +515,58 @@ impl Hosting {
             if !group.is_replicated() || (log != group.name && file.read().as_ref() == Some(&log)) {
                 assets.stop_group(number, Files::Keep, cx);
                 retired = Some(log);
-            } else if self.keeps_log(group) {
+            } else if attempt.keeps_log(group) {
                 file.remove();
             }
         }
-        let Some(log) = retired else { return Ok(true) };
+        let Some(log) = retired else { return Poll::Ready(Ok(())) };
         let clear = move || {
             file.clear();
             Ok(())
         };
-        let is_saved =
-            cx.try_with_stream(id, |it, cx| it.convert_consumer(id, false, clear, cx))?;
-        if is_saved {
+        let saved = convert_consumer(id, false, clear, cx)?;
+        if saved.is_ready() {
             let dir = cx.logs_dir().join(&log);
             cx.groups.remove_dir(cx.engine.disk().clone(), dir);
         } else {
             self.retired_logs.insert(id, log);
         }
-        Ok(is_saved)
+        saved.map(Ok)
     }
 
     fn follow_consumer(
         &mut self,
         new: &ConsumerAssignment,
         old: Option<&ConsumerAssignment>,
-        origin: Origin,
+        attempt: &Attempt,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
-    ) {
-        let Some(stream) = cx.engine.hosted(new.account(), &new.stream) else { return };
+    ) -> Poll<()> {
+        let Some(stream) = cx.engine.hosted(new.account(), &new.stream) else {
+            return Poll::Ready(());
+        };
         let consumer = asset(new.account(), &new.stream, Some(&new.name));
         if new.consumer.unsupported().is_some() {
             let reason = format!("stopped - unsupported consumer {:?}", new.name);
             return assets.take_offline(&asset(new.account(), &new.stream, None), &reason, cx);
         }
-        if origin == Origin::Unconfirmed && !(new.group.has(cx.own) && has_log(&new.group, cx)) {
-            return;
+        if attempt.origin == Origin::Unconfirmed
+            && !(new.group.has(cx.own) && has_log(&new.group, cx))
+        {
+            return Poll::Ready(());
         }
         if cx.meta.assignments().is_recovering() {
             let stored = cx.engine.files().stored_consumer(new.account(), &new.stream, &new.name);
             if stored
                 .is_some_and(|stored| stored.created.to_timestamp() > new.created.to_timestamp())
             {
-                return;
+                return Poll::Ready(());
             }
         }
         if !new.group.has(cx.own) {
-            cx.with_stream(stream, |it, _| it.set_moved(Some(&new.name)));
-            return assets.remove_local_consumer(&consumer, None, cx);
+            cx.with_stream(stream, |it, _| it.consumers_mut().set_moved(Some(&new.name)));
+            assets.remove_local_consumer(&consumer, None, cx);
+            return Poll::Ready(());
         }
         let running = cx.engine.hosted_consumer(stream, &new.name);
         let created = running.and_then(|id| cx.engine.consumer(id).map(ConsumerEntry::created));
@@ -558,31 +576,28 @@ impl Hosting {
         let reply = Reply::of_consumer(new, old);
         let grown = old.and_then(|old| new.group.with_roles_of_scale_up(&old.group, cx.own));
         let grown = grown.map(|group| ConsumerAssignment { group, ..new.clone() });
-        match self.host_consumer(stream, grown.as_ref().unwrap_or(new), assets, cx) {
-            Ok(None) => cx.changes.repeat(),
-            Ok(Some(id)) => assets.assignment_hosted(consumer, id.into(), reply, cx),
+        let new = grown.as_ref().unwrap_or(new);
+        self.host_consumer(stream, new, attempt, assets, cx).map(|hosted| match hosted {
+            Ok(id) => assets.assignment_hosted(consumer, id.into(), reply, cx),
             Err(error) => self.failures.report(&consumer, error, reply, cx),
-        }
+        })
     }
 
-    /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine; `None` while a task
-    /// creates it, saves it or counts its messages.
+    /// Opens or updates a consumer, and joins or leaves its group. Returns its id in the engine.
     fn host_consumer(
         &mut self,
         stream: StreamId,
         new: &ConsumerAssignment,
+        attempt: &Attempt,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
-    ) -> Result<Option<ConsumerId>, ApiError> {
+    ) -> Poll<Result<ConsumerId, ApiError>> {
         let consumer = asset(new.account(), &new.stream, Some(&new.name));
         if let Some(group) = unreplayed_log(&consumer, &new.group, assets, cx) {
-            return self.host_consumer(
-                stream,
-                &ConsumerAssignment { group, ..new.clone() },
-                assets,
-                cx,
-            );
+            let new = ConsumerAssignment { group, ..new.clone() };
+            return self.host_consumer(stream, &new, attempt, assets, cx);
         }
+        attempt.failed_job.clone().map_or(Ok(()), Err)?;
         let group = &new.group;
         let (config, is_replica) = (new.consumer.config.clone(), group.is_replicated());
         let was_running = cx.engine.hosted_consumer(stream, &new.name).is_some();
@@ -592,43 +607,41 @@ impl Hosting {
             cx.out.log(Level::Warn, &text);
             None
         });
-        let id = cx
-            .with_stream(stream, |it, cx| {
-                it.host_consumer(&new.name, config, new.created, is_replica, initial, cx)
-            })
-            .ok_or(ErrorKind::StreamNotFound)??;
-        let Some(id) = id else { return Ok(None) };
-        let retired = self.retire_consumer_log(
-            id,
-            ScaleDownMarker::of(&consumer, cx.engine),
-            group,
-            assets,
-            cx,
-        );
-        if !retired.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
-            return Ok(None);
-        }
+        let hosted = cx.with_stream(stream, |it, cx| {
+            it.host_consumer(&new.name, config, new.created, is_replica, initial, cx)
+        });
+        let id = ready!(hosted.ok_or(ErrorKind::StreamNotFound)?)?;
+        let marker = ScaleDownMarker::of(&consumer, cx.engine);
+        ready!(self.retire_consumer_log(id, marker, group, attempt, assets, cx))?;
         assets.leave_replaced_group(id.into(), group, cx);
         let running = assets.replicas().group_id(id);
         if running.is_none() {
-            let converted =
-                cx.try_with_stream(id, |it, cx| it.convert_consumer(id, is_replica, || Ok(()), cx));
-            if !converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))? {
-                return Ok(None);
-            }
+            ready!(convert_consumer(id, is_replica, || Ok(()), cx))?;
         }
         match running {
-            _ if !is_replica => {}
+            // The reply shows the count. A replica's waits in `send_replies`.
+            _ if !is_replica => {
+                let is_counting = cx.engine.consumer(id).is_some_and(ConsumerEntry::is_counting);
+                ready!(ready_if(!(was_running && is_counting)));
+            }
             Some(running) => cx.groups.assign(running, &group.peers, cx.time, cx.out),
-            None => assets.join_consumer(id, new, self.is_starting, cx),
+            None => assets.join_consumer(id, new, attempt.is_starting, cx),
         }
-        // The reply shows the count. A replica's waits in `send_replies`.
-        Ok(Some(id).filter(|id| {
-            is_replica
-                || !was_running
-                || !cx.engine.consumer(*id).is_some_and(ConsumerEntry::is_counting)
-        }))
+        Poll::Ready(Ok(id))
     }
+}
+
+/// As [`StreamEntry::convert_consumer`], with the error for the client.
+fn convert_consumer(
+    id: ConsumerId,
+    is_replica: bool,
+    after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+    cx: &mut ClusterContext<'_>,
+) -> Poll<Result<(), ApiError>> {
+    let converted =
+        cx.with_stream(id, |it, cx| it.convert_consumer(id, is_replica, after_write, cx));
+    let converted = converted.unwrap_or(Poll::Ready(Err(StoreError::Closed)));
+    converted.map_err(|error| ErrorKind::ConsumerCreate.with(error))
 }
 
 /// Whether a stream's files match this assignment, which then cannot be badly out of date.
@@ -697,7 +710,36 @@ fn defers(
     true
 }
 
-/// Lets a stream's replica apply entries again. Returns whether [`Hosting::syncs_first`] had stopped it.
+/// Starts a job that syncs a stream and clears its [`ScaleDownMarker`], if the assignment needs that.
+/// The replica applies nothing until the change is repeated, so nothing is left to sync then.
+fn sync_first(
+    id: StreamId,
+    new: &StreamAssignment,
+    attempt: &Attempt,
+    assets: &mut Assets,
+    cx: &mut ClusterContext<'_>,
+) -> Poll<()> {
+    let Some(replica) = assets.stream_replica_mut(id).filter(|_| !attempt.has_synced) else {
+        return Poll::Ready(());
+    };
+    let file = ScaleDownMarker::of(&asset(new.account(), new.name(), None), cx.engine);
+    let is_replaced = attempt.keeps_log(&new.group) || replica.group() != new.group.name;
+    let is_needed = (!new.group.is_replicated() || (is_replaced && file.read().is_some()))
+        && cx.engine.stream(id).is_some_and(|it| it.config().storage == StorageType::File);
+    let key = StreamKey::new(new.account(), new.name());
+    let sync = move |store: &mut dyn Store| {
+        // The store keeps an error.
+        if store.sync().is_ok() {
+            file.clear();
+        }
+        Some(ShardEvent::Ready(key))
+    };
+    let is_frozen = is_needed && cx.with_stream(id, |it, cx| it.spawn_job(sync, cx)) == Some(true);
+    replica.set_frozen(is_frozen);
+    ready_if(!is_frozen)
+}
+
+/// Lets a stream's replica apply entries again. Returns whether [`sync_first`] had stopped it.
 fn thaw(stream: &Asset, assets: &mut Assets, cx: &ClusterContext<'_>) -> bool {
     let id = cx.engine.hosted(&stream.account, &stream.stream);
     id.and_then(|id| assets.stream_replica_mut(id)).is_some_and(|it| it.set_frozen(false))
@@ -708,7 +750,7 @@ fn follow_stream_removal(
     reply: &str,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) {
+) -> Poll<()> {
     let stream = asset(gone.account(), gone.name(), None);
     let is_offline = gone.stream.unsupported().is_some();
     let replies = assets.replies_to_removal(&stream, &gone.group, is_offline, cx);
@@ -717,13 +759,13 @@ fn follow_stream_removal(
     let created = hosted.and_then(|id| cx.engine.stream(id).map(Stream::created));
     if created.is_some_and(|created| created != gone.created.to_timestamp()) {
         // The local stream is a newer one with the same name.
-        return;
+        return Poll::Ready(());
     }
     if hosted.is_none() && gone.group.has(cx.own) {
         orphans::remove_stored_stream(gone, cx);
         orphans::remove_unopened_log(&stream, &gone.group, cx);
     }
-    assets.remove_local_stream(&stream, reply, cx);
+    assets.remove_local_stream(&stream, reply, cx)
 }
 
 fn follow_consumer_removal(

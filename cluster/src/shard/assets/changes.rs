@@ -31,8 +31,6 @@ struct Blocked {
 #[derive(Default)]
 pub(crate) struct ChangeQueue {
     queued: VecDeque<(Change, Origin)>,
-    /// The change that is being carried out needs more turns, and is to be repeated.
-    is_unfinished: bool,
     /// Unreplicated streams that were opened, by their ids, with the consumers that they still wait for.
     reopening: VecDeque<(StreamId, VecDeque<Change>)>,
     /// By stream.
@@ -53,18 +51,7 @@ impl ChangeQueue {
 
     /// Takes the next change.
     pub fn pop(&mut self) -> Option<(Change, Origin)> {
-        self.is_unfinished = false;
         self.queued.pop_front()
-    }
-
-    /// Records that the change that was taken last needs more turns.
-    pub fn repeat(&mut self) {
-        self.is_unfinished = true;
-    }
-
-    /// Whether [`ChangeQueue::repeat`] was called for it.
-    pub fn is_unfinished(&self) -> bool {
-        self.is_unfinished
     }
 
     pub fn has_blocked(&self) -> bool {
@@ -170,15 +157,5 @@ mod tests {
         assert!(!queue.has_queued());
         queue.unblock(&s);
         assert_eq!(drain(&mut queue), "bc");
-    }
-
-    #[test]
-    fn a_request_to_repeat_counts_for_one_change() {
-        let mut queue = ChangeQueue::default();
-        queue.extend(vec![change("S", "a")], Origin::Log);
-        queue.repeat();
-        assert!(queue.is_unfinished());
-        queue.pop();
-        assert!(!queue.is_unfinished());
     }
 }

@@ -6,7 +6,7 @@ use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::op::Op;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
-use jetstream::shard::ConsumerId;
+use jetstream::shard::{ConsumerId, StreamKey};
 use std::collections::BTreeMap;
 
 /// When to ask again for a consumer to be deleted.
@@ -22,11 +22,10 @@ impl InactiveConsumers {
     /// Asks the meta leader to delete an inactive consumer.
     pub fn delete(&mut self, id: ConsumerId, cx: &mut ClusterContext<'_>) {
         self.due.remove(&id);
-        let Some((account, stream, name)) =
-            cx.engine.entry(id).and_then(|it| it.place_of_consumer(id))
-        else {
+        let Some((entry, consumer)) = cx.engine.entry(id).zip(cx.engine.consumer(id)) else {
             return;
         };
+        let (StreamKey { account, name: stream }, name) = (entry.key(), consumer.name().to_owned());
         let found = cx.meta.assignments().consumer(&account, &stream, &name);
         let Some(assignment) = found.map(|found| (**found).clone()) else { return };
         let op = Op::RemoveConsumer(ConsumerAssignment { reply: String::new(), ..assignment });

@@ -19,7 +19,7 @@ use crate::shard::control::asset;
 use crate::shard::replica::Replicas;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::responses::MigrationStatus;
-use jetstream::shard::{AssetId, ClientId, GroupId, Incoming, Level, Outgoing};
+use jetstream::shard::{AssetId, ClientId, GroupId, Incoming, Level, Outgoing, ShardEvent};
 use jetstream::util::random::Random;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -342,7 +342,7 @@ impl Migrations {
                 .unwrap_or(false),
             AssetId::Stream(stream) => cx
                 .with_stream(stream, |it, cx| {
-                    it.write_for_stream(id, move || file.write(&log).is_ok(), cx)
+                    it.spawn_job(move |_| Some(ShardEvent::Saved(id, file.write(&log).is_ok())), cx)
                 })
                 .unwrap_or(false),
         };

@@ -38,6 +38,7 @@ use jetstream::util::random::Random;
 use migration::Migrations;
 use registry::{Registry, Replicated};
 use replies::Replies;
+use std::task::{Poll, ready};
 
 /// Whether a stopped group's log is kept or deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +49,10 @@ pub(crate) enum Files {
 
 /// RAFT groups that are left in one turn when a stream or an account goes.
 const GROUPS_PER_TURN: usize = 64;
+
+fn ready_if(is_done: bool) -> Poll<()> {
+    if is_done { Poll::Ready(()) } else { Poll::Pending }
+}
 
 /// The id that the engine has for an asset.
 pub(crate) fn local_id(asset: &Asset, engine: &Shard) -> Option<AssetId> {
@@ -361,61 +366,61 @@ impl Assets {
         stream: &Asset,
         reply: Option<&str>,
         cx: &mut ClusterContext<'_>,
-    ) {
-        if !self.leave_stream_groups(stream, Files::Delete, cx) {
-            return;
-        }
+    ) -> Poll<()> {
+        ready!(self.leave_stream_groups(stream, Files::Delete, cx));
         let id = cx.engine.hosted(&stream.account, &stream.stream);
         let requested = reply.map(|reply| ReplyTo { account: &cx.settings.system_account, reply });
         cx.engine.remove_hosted_stream(id, requested, cx.now, cx.out);
+        Poll::Ready(())
     }
 
-    /// Leaves a bounded number of the groups of a stream's consumers, and last the stream's own. Returns whether none is
-    /// left; if not, the current change is repeated.
+    /// Leaves a bounded number of the groups of a stream's consumers, and last the stream's own. Pending while some
+    /// are left.
     pub fn leave_stream_groups(
         &mut self,
         stream: &Asset,
         logs: Files,
         cx: &mut ClusterContext<'_>,
-    ) -> bool {
+    ) -> Poll<()> {
         let mut groups: Vec<GroupId> =
             self.registry.of_stream(stream).take(GROUPS_PER_TURN + 1).collect();
         let is_done = groups.len() <= GROUPS_PER_TURN;
         if !is_done {
             // The stream's own group comes first, if it has one.
             groups.remove(0);
-            cx.changes.repeat();
         }
         for id in groups {
             self.stop_group(id, logs, cx);
         }
-        is_done
+        ready_if(is_done)
     }
 
     /// Stops a stream that needs a newer server, and leaves its files alone.
-    pub fn take_offline(&mut self, stream: &Asset, reason: &str, cx: &mut ClusterContext<'_>) {
+    pub fn take_offline(
+        &mut self,
+        stream: &Asset,
+        reason: &str,
+        cx: &mut ClusterContext<'_>,
+    ) -> Poll<()> {
         // The change may be repeated.
         cx.out.warn_rate_limited(&format!("JetStream cluster {stream} is offline: {reason}"));
-        self.unload_stream(stream, Files::Keep, cx);
+        self.unload_stream(stream, Files::Keep, cx)
     }
 
     /// Takes the next step to stop a stream and its consumers. Their stores stay; `logs` says whether their RAFT logs
-    /// do. Returns whether the files are closed; if not, the current change is repeated.
+    /// do. Pending until the files are closed.
     pub fn unload_stream(
         &mut self,
         stream: &Asset,
         logs: Files,
         cx: &mut ClusterContext<'_>,
-    ) -> bool {
-        if !self.leave_stream_groups(stream, logs, cx) {
-            return false;
-        }
+    ) -> Poll<()> {
+        ready!(self.leave_stream_groups(stream, logs, cx));
         if let Some(id) = cx.engine.hosted(&stream.account, &stream.stream) {
             cx.engine.start_unloading(id, cx.now, cx.out);
-            cx.changes.repeat();
-            return false;
+            return Poll::Pending;
         }
-        !cx.engine.openings().is_opening(&stream.account, &stream.stream)
+        ready_if(!cx.engine.openings().is_opening(&stream.account, &stream.stream))
     }
 
     /// Deletes the local replica of a consumer, if there is one.

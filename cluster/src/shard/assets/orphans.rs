@@ -10,7 +10,7 @@
 //!
 //! Invariant: no stream is deleted here unless its deletion was committed.
 
-use super::{Assets, Files};
+use super::{Assets, Files, ready_if};
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::assignments::is_removed_by;
 use crate::meta::convergence::Asset;
@@ -27,6 +27,7 @@ use jetstream::disk::Durability;
 use jetstream::shard::{Level, StreamKey};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::task::{Poll, ready};
 use sublist::subject::subjects_collide;
 
 /// The directory of streams that were set aside, each named `<seconds since 1970>.<account>.<stream>`.
@@ -102,7 +103,7 @@ impl Orphans {
             } else if is_adopting && assigned.is_none() {
                 is_waiting |= adopt_stream(&account, &name, assets, cx);
             } else {
-                is_waiting |= !set_aside(&account, &name, is_adopting, assets, cx);
+                is_waiting |= set_aside(&account, &name, is_adopting, assets, cx).is_pending();
             }
         }
         if !streams.is_empty() {
@@ -140,14 +141,13 @@ impl Orphans {
             && cx.engine.consumer_names_of(account, stream).iter().any(is_unknown)
     }
 
-    /// Sets aside a local stream that has the assigned stream's name but a different creation time. False while
-    /// that is under way.
+    /// Sets aside a local stream that has the assigned stream's name but a different creation time.
     pub fn set_aside_namesake(
         &mut self,
         assigned: &StreamAssignment,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
-    ) -> bool {
+    ) -> Poll<()> {
         let (account, name) = (assigned.account(), assigned.name());
         let created = match cx.engine.hosted(account, name) {
             Some(id) => cx.engine.stream(id).map(jetstream::stream::Stream::created),
@@ -156,8 +156,10 @@ impl Orphans {
                 cx.engine.stored_stream(account, name).map(|stored| stored.created.to_timestamp())
             }
         };
-        created.is_none_or(|created| created == assigned.created.to_timestamp())
-            || set_aside(account, name, self.is_adopting(cx), assets, cx)
+        if created.is_none_or(|created| created == assigned.created.to_timestamp()) {
+            return Poll::Ready(());
+        }
+        set_aside(account, name, self.is_adopting(cx), assets, cx)
     }
 
     pub fn tick(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
@@ -269,7 +271,7 @@ fn adopt_stream(
     // One replica of a replicated stream cannot be adopted as the whole stream.
     let Some(stored) = stored.filter(|stored| stored.config.num_replicas <= 1 && !collides(stored))
     else {
-        return !set_aside(account, name, true, assets, cx);
+        return set_aside(account, name, true, assets, cx).is_pending();
     };
     if cx.meta_members().contains(&cx.own) && cx.shards.view().leader.is_some() {
         cx.out
@@ -284,16 +286,20 @@ fn adopt_stream(
 }
 
 /// Sets aside a stream whose assignment went while this server was down. It may only be missing from a snapshot,
-/// which does not show that anybody deleted it. False while that is under way.
+/// which does not show that anybody deleted it.
 pub(crate) fn set_aside_missing(
     gone: &StreamAssignment,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> bool {
+) -> Poll<()> {
     let stored = cx.engine.stored_stream(gone.account(), gone.name());
     let is_here =
         gone.group.has(cx.own) && stored.is_some_and(|stored| is_removed_by(stored.created, gone));
-    !is_here || set_aside(gone.account(), gone.name(), false, assets, cx)
+    if is_here {
+        set_aside(gone.account(), gone.name(), false, assets, cx)
+    } else {
+        Poll::Ready(())
+    }
 }
 
 /// Deletes the files of a stream that was deleted while it did not run here.
@@ -331,16 +337,16 @@ pub(crate) fn set_aside_unsynced(account: &str, name: &str, cx: &mut ClusterCont
     has("msgs") && !(has("meta.inf") && has("meta.sum")) && move_files(account, name, false, cx)
 }
 
-/// Stops a stream and moves its files away. False while that is under way: the call must be repeated.
+/// Stops a stream and moves its files away.
 fn set_aside(
     account: &str,
     name: &str,
     is_conflict: bool,
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
-) -> bool {
-    assets.unload_stream(&asset(account, name, None), Files::Delete, cx)
-        && !move_files(account, name, is_conflict, cx)
+) -> Poll<()> {
+    ready!(assets.unload_stream(&asset(account, name, None), Files::Delete, cx));
+    ready_if(!move_files(account, name, is_conflict, cx))
 }
 
 /// Returns whether there were files to move, and a task now makes that durable.

@@ -293,7 +293,7 @@ impl Assets {
         let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();
         let request = (reply.request_subject.as_str(), &RequestInfo(&client) as _);
         cx.with_stream(local, |it, cx| {
-            it.announce(local, requested, reply.announcement, request, cx)
+            requested.announce(it, local, reply.announcement, request, cx)
         });
     }
 }

@@ -21,7 +21,7 @@ use crate::shard::control::asset;
 use jetstream::api::error::ErrorKind;
 use jetstream::api::responses::{Response, RestoreStarted};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, RestoreId, StreamEntry};
+use jetstream::shard::{Level, RestoreId};
 use std::sync::Arc;
 
 /// How often restored consumers that have no assignment yet are proposed again.
@@ -129,9 +129,9 @@ fn end_restore(
     // The group is new. After a recovery, its empty log would count as lost.
     cx.changes.extend(changes, Origin::Log);
     let mut consumers = Vec::new();
-    for (consumer, created, config) in
-        cx.engine.entry(id).map(StreamEntry::running_consumers).unwrap_or_default()
-    {
+    let running = cx.engine.entry(id).into_iter().flat_map(|entry| entry.consumers().public());
+    let running = running.map(|it| (it.name().to_owned(), it.created(), it.config().clone()));
+    for (consumer, created, config) in running.collect::<Vec<_>>() {
         let mut group = match cx.plan(|planner, _| planner.consumer_group(stream, &config)) {
             Ok(group) => group,
             Err(error) => {

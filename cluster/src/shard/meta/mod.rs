@@ -338,7 +338,7 @@ impl ClusterState {
         cx.shards.command_all(move |shard, cx| {
             for StreamKey { account, name } in cx.engine.accounts().hosted_streams() {
                 let stream = asset(&account, &name, None);
-                while !shard.assets.leave_stream_groups(&stream, logs, cx) {}
+                while shard.assets.leave_stream_groups(&stream, logs, cx).is_pending() {}
                 if let Some(id) = cx.engine.hosted(&account, &name) {
                     cx.engine.unload_stream(id, cx.now, cx.out);
                 }

@@ -69,7 +69,7 @@ impl MetaSnapshots {
             }
             self.encoding = Some(applied);
             let (account, id, all) =
-                (cx.settings.system_account.clone(), cx.meta.id(), cx.meta.assignments().clone());
+                (&cx.settings.system_account, cx.meta.id(), cx.meta.assignments().clone());
             cx.engine_context().spawn_encode(account, id, move || all.snapshot());
         }
     }

@@ -18,7 +18,7 @@ use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Shard, StreamEntry, StreamId};
+use jetstream::shard::{Level, Removed, Shard, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::{StoreError, StoreResult};
@@ -26,8 +26,8 @@ use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{NotApplied, ReplicatedMessage, Stream};
 use jetstream::types::StreamSequence;
-use serde::Serialize;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 /// A new leader acknowledges messages of its predecessor up to this age: older ones have no publisher waiting.
@@ -51,8 +51,10 @@ pub(crate) struct Progress {
     pub snapshot: Option<ReplicatedState>,
     /// A record that is not fully applied, and its next entry.
     pub unfinished: Option<(Arc<Record>, usize)>,
-    /// The request for the running purge.
-    purge: Option<ClientRequest>,
+    /// The job whose event the next entry waits for.
+    pub job: Option<StoreJob>,
+    /// The outcome of the job for `snapshot`, until the replica resumes.
+    followed: Option<StoreResult<()>>,
     pub catch_up: Option<CatchUp>,
     /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the store keeps them.
     pub fetched: StreamSequence,
@@ -78,6 +80,16 @@ impl Progress {
     pub fn is_idle(&self) -> bool {
         self.snapshot.is_none() && self.unfinished.is_none() && self.catch_up.is_none()
     }
+}
+
+/// What a job does to a replica's store.
+pub(crate) enum StoreJob {
+    /// A purge or a deletion, with its request.
+    Removal(StreamCall, ClientRequest),
+    /// It follows [`Progress::snapshot`].
+    Snapshot,
+    /// It repairs, or follows a snapshot that a newer one has replaced.
+    Other,
 }
 
 /// The outcome of applying one entry.
@@ -131,7 +143,10 @@ impl StreamReplica {
     ) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
-                self.progress.snapshot = Some(state);
+                (self.progress.snapshot, self.progress.followed) = (Some(state), None);
+                if let Some(job @ StoreJob::Snapshot) = &mut self.progress.job {
+                    *job = StoreJob::Other;
+                }
                 work.stalled.insert(self.id);
                 self.update_status(work, cx);
             }
@@ -170,7 +185,7 @@ impl StreamReplica {
     /// Whether [`StreamReplica::resume`] would get further.
     pub(super) fn can_resume(&self, engine: &Shard) -> bool {
         self.failure.is_none()
-            && self.progress.purge.is_none()
+            && self.progress.job.is_none()
             && !self.progress.is_frozen
             && self.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
             && engine.can_apply(self.stream)
@@ -191,11 +206,12 @@ impl StreamReplica {
     fn resume_step(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
         let (stream, progress) = (self.stream, &mut self.progress);
         if let Some(state) = progress.snapshot.take() {
-            let Some(followed) = cx
-                .with_stream(stream, |it, cx| it.follow_snapshot(&state, cx))
-                .unwrap_or(Some(Err(StoreError::Closed)))
+            let followed = progress.followed.take().map(Poll::Ready);
+            let followed = followed
+                .or_else(|| cx.with_stream(stream, |it, cx| it.follow_snapshot(&state, cx)));
+            let Poll::Ready(followed) = followed.unwrap_or(Poll::Ready(Err(StoreError::Closed)))
             else {
-                progress.snapshot = Some(state);
+                (progress.snapshot, progress.job) = (Some(state), Some(StoreJob::Snapshot));
                 return;
             };
             let Some(replica) = cx.engine.replica(stream) else { return };
@@ -299,17 +315,18 @@ impl StreamReplica {
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
-                let removed = cx
-                    .with_stream(self.stream, |it, cx| it.remove_committed(sequence, erase, cx))
-                    .unwrap_or_else(|| Ok(Some(Err(ErrorKind::StreamNotFound.into()))));
-                // A task has the store, and the entry finds its result when it is applied again.
-                let Some(removed) = removed.transpose() else { return Step::Stalled };
-                removed.map(|removed| {
-                    let response = removed.map(|()| Success { success: true });
-                    if role == Role::Leader {
-                        reply_to_client(&delete.requested, StreamCall::MessageDelete, response, cx);
+                let removed =
+                    cx.with_stream(self.stream, |it, cx| it.remove_committed(sequence, erase, cx));
+                let call = StreamCall::MessageDelete;
+                match removed.unwrap_or(Poll::Ready(Ok(Err(ErrorKind::StreamNotFound.into())))) {
+                    Poll::Ready(removed) => {
+                        removed.map(|it| self.reply(call, &delete.requested, it, cx))
                     }
-                })
+                    Poll::Pending => {
+                        self.progress.job = Some(StoreJob::Removal(call, delete.requested));
+                        return Step::Began;
+                    }
+                }
             }
             // The purge may lend the store to another thread, so earlier entries must be finished first.
             Ok(StreamOp::Purge(purge)) => return self.begin_purge(purge, work, cx),
@@ -392,7 +409,11 @@ impl StreamReplica {
                     return Step::Done;
                 }
                 let read = self.progress.digest.begin(part, from, since, cx.now);
-                cx.with_stream(self.stream, |it, cx| it.read_in_task(read, cx));
+                let read = move |store: &mut dyn store::Store| {
+                    read(store);
+                    None
+                };
+                cx.with_stream(self.stream, |it, cx| it.spawn_job(read, cx));
                 Step::Began
             }
             Marker::Compare { id: part, hash } => {
@@ -419,35 +440,64 @@ impl StreamReplica {
         let filter =
             if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
         let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
-        if let Err(why) =
-            cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)).unwrap_or(Ok(()))
-        {
-            return self.not_applied(why, work, cx);
+        match cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)) {
+            Some(Poll::Ready(Ok(purged))) => {
+                self.reply(StreamCall::Purge, &purge.requested, purged, cx)
+            }
+            Some(Poll::Ready(Err(why))) => return self.not_applied(why, work, cx),
+            Some(Poll::Pending) | None => {
+                self.progress.job = Some(StoreJob::Removal(StreamCall::Purge, purge.requested))
+            }
         }
-        self.progress.purge = Some(purge.requested);
         Step::Began
     }
 
-    /// Answers a purge that has ended. One that failed is applied again.
-    pub(super) fn end_purge(
+    /// Replies to the purge or deletion that a job has ended. One that failed is applied again.
+    pub(super) fn end_removal(
         &mut self,
-        purged: StoreResult<u64>,
+        removed: Removed,
         work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        let requested = self.progress.purge.take().filter(|_| self.leads.is_some());
-        match purged {
-            Ok(purged) => {
-                let response = Ok(Purged { success: true, purged });
-                reply_to_client(&requested.unwrap_or_default(), StreamCall::Purge, response, cx);
-            }
-            Err(error) => {
+        let Some(StoreJob::Removal(call, requested)) = self.progress.job.take() else { return };
+        match removed {
+            Ok(removed) => self.reply(call, &requested, removed, cx),
+            Err(why) => {
                 if let Some((_, next)) = &mut self.progress.unfinished {
                     *next = next.saturating_sub(1);
                 }
-                self.store_failed(&error, work, cx);
+                self.not_applied(why, work, cx);
             }
         }
+    }
+
+    /// Takes the outcome of the job that has followed a snapshot.
+    pub(super) fn end_following(&mut self, followed: StoreResult<()>) {
+        let is_latest = matches!(self.progress.job.take(), Some(StoreJob::Snapshot));
+        self.progress.followed = is_latest.then_some(followed);
+    }
+
+    /// Has the leader reply to the client that asked for a purge or a deletion, if there is one.
+    fn reply(
+        &self,
+        call: StreamCall,
+        requested: &ClientRequest,
+        removed: Result<u64, ApiError>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if !self.leads() || requested.reply.is_empty() {
+            return;
+        }
+        let kind = Call::Stream { stream: "", call }.response_type();
+        let (success, error) = (removed.is_ok(), removed.clone().err());
+        let json = match (call, removed) {
+            (StreamCall::Purge, Ok(purged)) => {
+                Response { kind, error, body: Purged { success, purged } }.to_json()
+            }
+            _ => Response { kind, error, body: Success { success } }.to_json(),
+        };
+        audit_logged(&requested.client, &requested.subject, &json, !success, cx);
+        cx.send_response(requested.reply.as_bytes(), &json);
     }
 }
 
@@ -459,25 +509,4 @@ enum Role {
     /// A newly elected leader that commits the former leader's last entries, or that former leader.
     Successor,
     Follower,
-}
-
-/// Answers the client that asked for a purge or a deletion, if there is one.
-fn reply_to_client<T: Serialize + Default>(
-    requested: &ClientRequest,
-    call: StreamCall,
-    outcome: Result<T, ApiError>,
-    cx: &mut ClusterContext<'_>,
-) {
-    if requested.reply.is_empty() {
-        return;
-    }
-    let (body, error) = match outcome {
-        Ok(body) => (body, None),
-        Err(error) => (T::default(), Some(error)),
-    };
-    let kind = Call::Stream { stream: "", call }.response_type();
-    let is_error = error.is_some();
-    let json = Response { kind, error, body }.to_json();
-    audit_logged(&requested.client, &requested.subject, &json, is_error, cx);
-    cx.send_response(requested.reply.as_bytes(), &json);
 }

@@ -10,7 +10,7 @@
 //! inbox.
 
 use super::Worklists;
-use super::apply::awaits_blocks;
+use super::apply::{StoreJob, awaits_blocks};
 use super::repair::{self, Repair};
 use super::streams::StreamReplica;
 use crate::entries::stream::StreamOp;
@@ -19,7 +19,7 @@ use crate::raft::types::Index;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::headers;
 use jetstream::shard::{Incoming, Level, Outgoing, StreamEntry, Target};
-use jetstream::store::error::StoreError;
+use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::stream::Stream;
 use jetstream::types::StreamSequence;
 use serde::{Deserialize, Serialize};
@@ -225,9 +225,6 @@ impl StreamReplica {
         let (mut left, mut is_over, mut failure) = (MAX_BYTES_PER_TURN, false, None);
         let (mut for_repair, mut is_garbled) = (Vec::new(), false);
         if let Some(repair) = catch_up.repair.as_mut().filter(|repair| repair.has_task) {
-            let restored =
-                cx.engine.entry_mut(self.stream).map_or(Ok(0), StreamEntry::take_repaired);
-            failure = restored.map(|restored| repair.restored += restored).err();
             (repair.has_task, left) = (false, 0);
         }
         let waiting = catch_up.messages.len();
@@ -302,8 +299,10 @@ impl StreamReplica {
             repair.has_task = !repairs.is_empty();
             is_complete =
                 !repair.has_task && repair::wanted(replica, !catch_up.last.is_zero()).is_none();
-            if repair.has_task {
-                cx.with_stream(self.stream, |it, cx| it.spawn_repair(repairs, cx));
+            if repair.has_task
+                && cx.with_stream(self.stream, |it, cx| it.spawn_repair(repairs, cx)) == Some(true)
+            {
+                self.progress.job = Some(StoreJob::Other);
             }
         }
         cx.with_stream(self.stream, StreamEntry::end_applying);
@@ -326,6 +325,23 @@ impl StreamReplica {
         }
         if let Some(error) = failure {
             self.store_failed(&error, work, cx);
+        }
+    }
+
+    /// Takes the outcome of the job that has put lost messages back.
+    pub(super) fn end_repair_job(
+        &mut self,
+        restored: StoreResult<u64>,
+        work: &mut Worklists,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        self.progress.job = None;
+        let Some(CatchUp { repair: Some(repair), .. }) = &mut self.progress.catch_up else {
+            return;
+        };
+        match restored {
+            Ok(restored) => repair.restored += restored,
+            Err(error) => self.store_failed(&error, work, cx),
         }
     }
 

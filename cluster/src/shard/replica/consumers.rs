@@ -195,11 +195,8 @@ impl ConsumerReplica {
         work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        let mark = cx.engine.next_id(JobId::new);
-        if cx
-            .with_stream(self.consumer, |it, cx| it.spawn_state_decoding(mark, state, cx))
-            .unwrap_or(false)
-        {
+        if DecodedState::is_large(state) {
+            let mark = cx.engine_context().spawn_decode(&self.account, state.clone());
             self.decoding = Some(mark);
             work.decoding.insert(mark, self.id);
             return false;
@@ -304,9 +301,8 @@ impl ConsumerReplica {
             return;
         }
         let (id, consumer) = (self.id, self.consumer);
-        if cx.with_stream(consumer, |it, cx| it.spawn_state_encoding(consumer, id, cx))
-            == Some(true)
-        {
+        if let Some(encode) = cx.engine.consumer(consumer).and_then(|it| it.slow_encoding(cx.now)) {
+            cx.engine_context().spawn_encode(&self.account, id, encode);
             (self.operations, self.encoding) = (0, Some(index));
         } else if let Some(state) =
             cx.engine.consumer_mut(consumer).and_then(|it| it.encode_state(cx.now))

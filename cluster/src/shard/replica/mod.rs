@@ -39,7 +39,8 @@ use digests::DigestPass;
 use disk_reserve::FullServers;
 use jetstream::metadata::Metadata;
 use jetstream::shard::{
-    AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, StreamId, Target,
+    AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, ShardEvent, StreamId,
+    Target,
 };
 use jetstream::store::Scrubbed;
 use jetstream::store::error::StoreResult;
@@ -341,12 +342,23 @@ impl Replicas {
         }
     }
 
-    /// Passes the purges that have ended to their replicas.
-    pub fn end_purges(&mut self, cx: &mut ClusterContext<'_>) {
-        while let Some((stream, purged)) = cx.engine.outbox().take_purged() {
-            if let Some(replica) = self.group_id(stream).and_then(|id| self.streams.get_mut(&id)) {
-                replica.end_purge(purged, &mut self.work, cx);
+    /// Passes the result of a job on a stream's store to its replica.
+    pub fn end_store_job(
+        &mut self,
+        stream: StreamId,
+        event: ShardEvent,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(replica) = self.group_id(stream).and_then(|id| self.streams.get_mut(&id)) else {
+            return;
+        };
+        match event {
+            ShardEvent::Removed(_, removed) => replica.end_removal(removed, &mut self.work, cx),
+            ShardEvent::Followed(_, followed) => replica.end_following(followed),
+            ShardEvent::Repaired(_, restored) => {
+                replica.end_repair_job(restored, &mut self.work, cx)
             }
+            _ => debug_assert!(false, "another part waits for this event"),
         }
     }
 

@@ -68,7 +68,7 @@ pub(crate) struct Repair {
     pub peer: Option<PeerId>,
     /// The peers that have lost a sequence too.
     also_lost: BTreeMap<u64, BTreeSet<PeerId>>,
-    /// A task puts messages back, or its result has not been taken.
+    /// A task puts messages back, or the replica has not resumed since.
     pub has_task: bool,
     pub restored: u64,
     unrecoverable: u64,

@@ -5,7 +5,6 @@ use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
 use crate::raft::types::EntryKind;
 use jetstream::disk::{Disk, remove_dir_if_exists};
-use jetstream::shard::StreamEntry;
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
@@ -48,12 +47,9 @@ fn a_server_learns_what_was_created_changed_deleted_and_recreated_meanwhile() {
         );
         assert_eq!(cluster.stored_logs(away), cluster.stored_logs((away + 1) % 3));
         let member = cluster.running(away);
-        let consumers = member
-            .engine()
-            .entry(member.engine().hosted("A", "S").expect("a replica"))
-            .map(StreamEntry::running_consumers)
-            .unwrap_or_default();
-        let names: Vec<&str> = consumers.iter().map(|(name, ..)| name.as_str()).collect();
+        let entry = member.engine().hosted("A", "S").and_then(|id| member.engine().entry(id));
+        let consumers = entry.expect("a replica").consumers().public();
+        let names: Vec<&str> = consumers.map(|consumer| consumer.name()).collect();
         assert_eq!(names, ["again", "c", "new", "push"]);
         ["S.c", "S.again", "S.push"].into_iter().for_each(|name| cluster.hand_over(name, away));
         assert_eq!(

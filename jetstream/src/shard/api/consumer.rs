@@ -7,20 +7,24 @@ use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
 };
 use crate::config::ConsumerConfig;
+use crate::consumer::config::admission;
 use crate::consumer::reset::sequence_of;
-use crate::consumer::{ConsumerInfo, Counted};
+use crate::consumer::{Consumer, ConsumerInfo, Counted};
+use crate::disk::remove_dir_if_exists;
 use crate::headers;
-use crate::shard::assets::assignments::not_created;
-use crate::shard::assets::consumers::ConsumerPlan;
+use crate::shard::assets::consumer_builder::ConsumerBuilder;
+use crate::shard::assets::consumers::{ConsumerPlan, not_created};
 use crate::shard::assets::offline::{Listed, MixedPage};
-use crate::shard::commit::pending_replies::SyncTarget;
+use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::consumer_set::Handover;
+use crate::shard::recovery::files::has_files;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::scheduler::store_queue::size;
 use crate::shard::{Commit, ConsumerId, Incoming, Level, ShardContext, StreamEntry};
 use crate::store::Store;
+use crate::store::error::StoreError;
 use crate::util::time::DateTime;
 use std::collections::BTreeMap;
 
@@ -37,7 +41,7 @@ pub(super) fn create(
     cx: &mut ShardContext<'_>,
 ) -> Served {
     let identity = check_identity(entry, request, &requested.config)?;
-    let config = match entry.plan_requested_consumer(&requested, cx)? {
+    let mut config = match entry.plan_requested_consumer(&requested, cx)? {
         ConsumerPlan::Create(config) => config,
         ConsumerPlan::Update(id, config) => {
             // An update that changes the filters first counts the consumer's pending messages.
@@ -45,18 +49,31 @@ pub(super) fn create(
             let (cost, action) = (entry.cost_on(count.is_some(), false), requested.action);
             let count = move |store: &mut dyn Store| count.map(|count| count.of(store));
             return request.on_store(entry, cost, count, cx, move |entry, request, counted, cx| {
-                entry.with_count(id, counted, |it| it.update_consumer(id, config, action, cx))?;
-                changed(
-                    request,
-                    entry.consumer_info(id, true, cx),
-                    SyncTarget::Consumer(id),
-                    identity,
-                )
+                entry.update_consumer(id, config, action, counted, cx)?;
+                let info = entry.consumer_info(id, true, cx);
+                changed(request, info, SyncTarget::Consumer(id), identity)
             });
         }
     };
-    let (name, cost, create) =
-        entry.consumer_creator(config, cx).ok_or(ErrorKind::NotEnabledForAccount)?;
+    let mut name = config.given_name().to_owned();
+    if name.is_empty() {
+        name = admission::generated_name(cx.random.next());
+    }
+    if config.name.is_empty() && config.is_durable() {
+        config.name.clone_from(&name);
+    }
+    let waits = has_files(entry.stream.config().storage, &config);
+    let cost = entry.cost_on(Consumer::searches_at_start(&config), waits);
+    let (new, disk) = ((name.as_str(), cx.now.to_date_time()), cx.files.disk().clone());
+    let files = entry.consumer_files(new, config, cx);
+    let builder = ConsumerBuilder::new(&entry.account, &entry.stream, new, cx);
+    let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
+    let create = move |messages: &mut dyn Store| {
+        // Remove the leftovers of an interrupted creation.
+        remove_dir_if_exists(disk.as_ref(), &files.directory.path.join(&files.name))
+            .map_err(|error| StoreError::Io(error.to_string()))?;
+        builder.build(messages, files.open()?, None)
+    };
     request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {
         // Limits may have changed while a job created the files.
         if cost != Cost::Trivial
@@ -195,60 +212,62 @@ pub(super) fn list(
     Ok(Some(request.response(List { page, assets, missing, offline })))
 }
 
-impl StreamEntry {
-    /// Resets a consumer. A job counts its pending messages first, if that takes long.
-    pub(crate) fn reset_request(
-        &mut self,
-        id: ConsumerId,
-        message: Incoming,
-        cx: &mut ShardContext<'_>,
-    ) {
-        // Only the consumer's leader replies.
-        let Some(entry) = self.consumers.get(id).filter(|it| !it.consumer.is_asleep()) else {
-            return;
-        };
-        let sequence = sequence_of(&message.payload).ok().filter(|_| !self.is_busy());
-        let work = sequence.map(|it| {
-            (entry.consumer.count_of_reset(it), it.and(entry.consumer.time_of_reset_check()))
-        });
-        let slow = work.filter(|(count, time)| {
-            count.takes_long(self.stream.store()) || (time.is_some() && self.is_large())
-        });
-        let Some((count, time)) = slow else { return self.reset_consumer(id, &message, cx) };
-        let prepare = move |store: &mut dyn Store| {
-            let counted = count.of(store);
-            // The reset repeats this lookup, and finds its block loaded.
-            if let Some(time) = time {
-                store.sequence_from_time(time);
+/// Resets a consumer. A job counts its pending messages first, if that takes long.
+pub(super) fn reset(
+    entry: &mut StreamEntry,
+    id: ConsumerId,
+    message: Incoming,
+    cx: &mut ShardContext<'_>,
+) {
+    // Only the consumer's leader replies.
+    let consumer = entry.consumers.get(id).map(|it| &it.consumer);
+    let Some(consumer) = consumer.filter(|it| !it.is_asleep()) else { return };
+    let sequence = sequence_of(&message.payload).ok().filter(|_| !entry.is_busy());
+    let work =
+        sequence.map(|it| (consumer.count_of_reset(it), it.and(consumer.time_of_reset_check())));
+    let slow = work.filter(|(count, time)| {
+        count.takes_long(entry.stream.store()) || (time.is_some() && entry.is_large())
+    });
+    let Some((count, time)) = slow else { return end_reset(entry, id, &message, None, cx) };
+    let prepare = move |store: &mut dyn Store| {
+        let counted = count.of(store);
+        // The reset repeats this lookup, and finds its block loaded.
+        if let Some(time) = time {
+            store.sequence_from_time(time);
+        }
+        counted
+    };
+    let charge = cx.backlog.charge(size(&message));
+    entry.spawn_on_store(entry.cost_by_size(), prepare, cx, move |entry, counted, cx| {
+        resume_first(Some(entry), cx, move |entry, cx| {
+            drop(charge);
+            if let Some(entry) = entry {
+                end_reset(entry, id, &message, Some(counted), cx);
             }
-            counted
-        };
-        let charge = cx.backlog.charge(size(&message));
-        self.spawn_on_store(self.cost_by_size(), prepare, cx, move |entry, counted, cx| {
-            resume_first(Some(entry), cx, move |entry, cx| {
-                drop(charge);
-                if let Some(entry) = entry {
-                    entry.with_count(id, Some(counted), |it| it.reset_consumer(id, &message, cx));
-                }
-            });
         });
-    }
+    });
+}
 
-    /// Runs `change` while a consumer has a count that was made for it, which is valid only that long.
-    fn with_count<R>(
-        &mut self,
-        id: ConsumerId,
-        counted: Option<Counted>,
-        change: impl FnOnce(&mut StreamEntry) -> R,
-    ) -> R {
-        let prepare = |entry: &mut StreamEntry, counted| {
-            if let Some(entry) = entry.consumers.get_mut(id) {
-                entry.consumer.prepare_count(counted);
-            }
-        };
-        prepare(self, counted);
-        let result = change(self);
-        prepare(self, None);
-        result
+fn end_reset(
+    entry: &mut StreamEntry,
+    id: ConsumerId,
+    message: &Incoming,
+    counted: Option<Counted>,
+    cx: &mut ShardContext<'_>,
+) {
+    let Incoming { reply, header, payload, .. } = message;
+    let response = entry.with_consumer(id, cx, |it, turn| {
+        it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload))
+    });
+    let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
+    let mut identity = Vec::new();
+    if is_done && headers::value(header, headers::STREAM_IDENTITY).is_some() {
+        headers::append(&mut identity, headers::STREAM_IDENTITY, &entry.stream.identity());
+    }
+    let account = cx.settings.replies_in(&entry.account);
+    let response = PendingReply::to_reset(account, reply.clone(), json).with_header(identity);
+    match entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {
+        Some(unsent) => unsent.reply_when_committed(response, cx.out),
+        None => entry.hold(SyncTarget::Consumer(id), response, cx),
     }
 }

@@ -36,7 +36,7 @@ impl Shard {
         out: &mut dyn Host,
     ) {
         if let Some(id) = self.consumer_to_reset(account, &message.subject) {
-            self.with_stream(id, now, out, |it, cx| it.reset_request(id, message.clone(), cx));
+            self.with_stream(id, now, out, |it, cx| consumer::reset(it, id, message.clone(), cx));
             return;
         }
         let Ok(subject) = std::str::from_utf8(&message.subject) else { return };
@@ -79,7 +79,7 @@ impl Shard {
                     shard.serve(&request, parsed, now, out);
                 });
                 match shard.split(queued, now, out) {
-                    (Some(entry), mut cx) => entry.queue_last(Input::Resume(rest), &mut cx),
+                    (Some(entry), cx) => entry.queue.push_back(Input::Resume(rest), cx.backlog),
                     _ => rest(shard, now, out),
                 }
             },

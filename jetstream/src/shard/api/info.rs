@@ -3,10 +3,10 @@
 use crate::api::level;
 use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
 use crate::config::{Placement, RetentionPolicy};
-use crate::consumer::ConsumerInfo;
-use crate::shard::{ConsumerId, ShardContext, StreamEntry};
+use crate::shard::ShardContext;
 use crate::store::Store;
 use crate::store::filter::SubjectFilter;
+use crate::stream::Stream;
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::types::StreamState;
 use std::collections::BTreeMap;
@@ -22,6 +22,48 @@ pub(crate) struct InfoOptions {
     pub cluster: bool,
     /// The info answers a create request.
     pub did_create: bool,
+}
+
+impl InfoOptions {
+    /// A stream with its state. `consumers` counts those on this server.
+    pub fn stream_info(
+        self,
+        stream: &Stream,
+        consumers: usize,
+        found: Option<&StreamView>,
+        cx: &ShardContext<'_>,
+    ) -> StreamInfo<StreamSourceInfo> {
+        let domain = cx.settings.domain.clone().filter(|_| self.domain);
+        let cluster = self.cluster.then(|| match found {
+            Some(view) => view.cluster.clone(),
+            None => ClusterInfo {
+                name: cx.settings.cluster.clone(),
+                leader: cx.settings.server_name.clone(),
+                ..ClusterInfo::default()
+            },
+        });
+        let consumers = found.map_or(consumers as u64, |view| view.consumers);
+        let alternates = found.map(|view| view.alternates.clone()).unwrap_or_default();
+        let mut config = stream.config().clone();
+        if let Some(view) = found {
+            (config.placement, config.retention) = (view.placement.clone(), view.retention);
+        }
+        if self.versions {
+            level::add_dynamic(&mut config.metadata);
+        }
+        StreamInfo {
+            config,
+            created: stream.created(),
+            state: StreamState { consumers, ..stream.state() },
+            domain,
+            cluster,
+            mirror: stream.mirror_info(cx.now),
+            sources: stream.sources_info(cx.now),
+            alternates,
+            ts: cx.now,
+            did_create: self.did_create,
+        }
+    }
 }
 
 /// The parts of a stream's info that only the cluster knows.
@@ -57,66 +99,5 @@ pub(crate) fn filter_of(subject: &str) -> SubjectFilter {
         SubjectFilter::All
     } else {
         SubjectFilter::any([subject])
-    }
-}
-
-impl StreamEntry {
-    /// Sets what the next infos of a stream show of the cluster.
-    pub fn show_stream(&mut self, view: StreamView) {
-        self.cluster = Some(Box::new(view));
-    }
-
-    /// A stream with its state.
-    pub(crate) fn stream_info(
-        &self,
-        shown: InfoOptions,
-        cx: &ShardContext<'_>,
-    ) -> StreamInfo<StreamSourceInfo> {
-        let domain = cx.settings.domain.clone().filter(|_| shown.domain);
-        let found = self.cluster.as_deref();
-        let cluster = shown.cluster.then(|| match found {
-            Some(view) => view.cluster.clone(),
-            None => ClusterInfo {
-                name: cx.settings.cluster.clone(),
-                leader: cx.settings.server_name.clone(),
-                ..ClusterInfo::default()
-            },
-        });
-        let consumers = found.map_or(self.consumers.public_count() as u64, |view| view.consumers);
-        let alternates = found.map(|view| view.alternates.clone()).unwrap_or_default();
-        let mut config = self.stream.config().clone();
-        if let Some(view) = &self.cluster {
-            (config.placement, config.retention) = (view.placement.clone(), view.retention);
-        }
-        if shown.versions {
-            level::add_dynamic(&mut config.metadata);
-        }
-        StreamInfo {
-            config,
-            created: self.stream.created(),
-            state: StreamState { consumers, ..self.stream.state() },
-            domain,
-            cluster,
-            mirror: self.stream.mirror_info(cx.now),
-            sources: self.stream.sources_info(cx.now),
-            alternates,
-            ts: cx.now,
-            did_create: shown.did_create,
-        }
-    }
-
-    /// A consumer with its state.
-    pub(crate) fn consumer_info(
-        &mut self,
-        id: ConsumerId,
-        versions: bool,
-        cx: &mut ShardContext<'_>,
-    ) -> Option<ConsumerInfo> {
-        let mut info = self.with_consumer(id, cx, |entry, turn| entry.consumer.info(turn))?;
-        info.cluster = self.consumers.get(id).and_then(|entry| entry.cluster.clone());
-        if versions && let Some(config) = &mut info.config {
-            level::add_dynamic(&mut config.metadata);
-        }
-        Some(info)
     }
 }

@@ -8,7 +8,7 @@
 
 use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::shard::advisory::DroppedRequests;
-use crate::shard::{Incoming, Settings, StreamEntry};
+use crate::shard::{Incoming, Settings};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
@@ -29,6 +29,18 @@ struct BurstLimit {
 }
 
 impl Burst {
+    /// Counts a message for a stream; false if it exceeds the operator's limits.
+    pub fn takes_message(
+        &mut self,
+        message: &Incoming,
+        settings: &Settings,
+        now: Timestamp,
+    ) -> bool {
+        let (count, bytes) = (settings.max_buffered_messages, settings.max_buffered_bytes);
+        let size = message.subject.len() + message.header.len() + message.payload.len();
+        self.takes(size as u64, BurstLimit { count, bytes }, now)
+    }
+
     /// Counts one more message; false if it exceeds the limit.
     fn takes(&mut self, bytes: u64, max: BurstLimit, now: Timestamp) -> bool {
         if self.at != now {
@@ -148,27 +160,6 @@ fn is_question(call: &Call<'_>) -> bool {
         }
         Call::Consumer { call, .. } => matches!(call, ConsumerCall::Info),
         _ => false,
-    }
-}
-
-impl StreamEntry {
-    /// Whether the stream accepts a message; if not, its publisher has been notified.
-    pub(crate) fn takes(
-        &mut self,
-        message: &Incoming,
-        settings: &Settings,
-        now: Timestamp,
-    ) -> bool {
-        let max = BurstLimit {
-            count: settings.max_buffered_messages,
-            bytes: settings.max_buffered_bytes,
-        };
-        let bytes = message.subject.len() + message.header.len() + message.payload.len();
-        let takes = self.burst.takes(bytes as u64, max, now);
-        if !takes {
-            self.stream.dropped(&message.reply);
-        }
-        takes
     }
 }
 

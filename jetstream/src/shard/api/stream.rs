@@ -9,6 +9,7 @@ use crate::api::requests::{
 use crate::api::responses::{
     MessageGet, Page, PagedStreamInfo, Purged, Response, SUBJECTS_LIMIT, StoredMessageJson, Success,
 };
+use crate::shard::assets::update::store_config;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{ShardContext, StreamEntry};
@@ -66,12 +67,10 @@ pub(super) fn update(
     let (old, consumers, now) = (entry.stream.config(), entry.consumers.configs(), cx.now);
     let planner = cx.catalog.planner(request.account);
     let config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
-    let update = move |store: &mut dyn Store| (config.clone(), store.update_config(config, now));
+    let update = store_config(&entry.stream, config, false, now);
     let cost = entry.cost_of_change();
-    request.on_store(entry, cost, update, cx, |entry, request, (config, updated), cx| {
-        // Once the store has the configuration, it is too late to refuse it.
-        entry.adopt_config(config, cx);
-        updated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
+    request.on_store(entry, cost, update, cx, |entry, request, updated, cx| {
+        entry.adopt_config(updated, cx)?;
         let shown = InfoOptions { versions: true, domain: true, ..InfoOptions::default() };
         let info = entry.stream_info(shown, cx);
         Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream))))

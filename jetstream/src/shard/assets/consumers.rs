@@ -1,97 +1,45 @@
-//! Creating, updating and deleting consumers, and handling clients' messages to them.
+//! Creating, updating and deleting the consumers of a stream.
 
+use super::consumer_builder::{ConsumerBuilder, ConsumerFiles};
+use super::offline::StoredConsumer;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::config::{ConsumerConfig, RetentionPolicy};
 use crate::consumer::config::admission;
-use crate::consumer::index::filters as filters_of;
 use crate::consumer::store::ConsumerStore;
-use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::subjects::{ack_subscription, next_subscription};
-use crate::consumer::{
-    AlwaysInterested, Consumer, ConsumerContext, NewConsumer, ReplyInterest, Turn,
-};
+use crate::consumer::store::state::ConsumerState;
+use crate::consumer::{Consumer, Counted, Turn};
 use crate::disk::remove_dir_if_exists;
-use crate::headers;
 use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
-use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::effects::Listeners;
-use crate::shard::recovery::files::{has_files, open_consumer};
-use crate::shard::scheduler::store_jobs::Cost;
+use crate::shard::recovery::files::Opened;
+use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{
-    ConsumerEntry, ConsumerId, Delivery, Handover, Host, Incoming, Level, ShardContext,
-    StreamEntry, Target, Watcher,
+    ConsumerEntry, ConsumerId, Delivery, Handover, Host, Level, ShardContext, ShardEvent,
+    StreamEntry, Watcher,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::types::StreamSequence;
-use crate::util::time::{DateTime, Timestamp};
+use crate::util::time::DateTime;
 use crate::util::work_counter;
-use std::sync::Arc;
+use std::task::Poll;
 
 /// The cost of adding or removing a consumer with its subscriptions, in subject comparisons.
 const STEPS_OF_A_CONSUMER: usize = 2_000;
 
-/// The prefix of the deliver subjects of consumers that MQTT sessions create.
-const MQTT_DELIVERY_PREFIX: &str = "$MQTT.";
-
-/// Ends the subscriptions of a consumer.
-pub(crate) fn unsubscribe(id: ConsumerId, account: &str, out: &mut dyn Host) {
-    for target in
-        [Target::Ack(id), Target::FlowControl(id), Target::Next(id), Target::DeadLetter(id)]
-    {
-        out.unsubscribe_all(target);
-    }
-    out.watch(account, None, Watcher::Consumer(id));
+/// Logs why a consumer was not created, and returns the error for its client.
+pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) -> ApiError {
+    out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
+    ErrorKind::ConsumerCreate.with("error creating store for consumer")
 }
 
 /// What a valid request for a consumer comes to, with its complete configuration.
 pub(crate) enum ConsumerPlan {
     Create(ConsumerConfig),
     Update(ConsumerId, ConsumerConfig),
-}
-
-/// The parts of a consumer other than its store.
-pub(crate) struct Found {
-    name: String,
-    created: DateTime,
-    context: Arc<ConsumerContext>,
-    seed: u64,
-    visible: StreamSequence,
-    pub recovering: bool,
-    /// Whether another server delivers.
-    pub asleep: bool,
-    stream_is_replicated: bool,
-    now: Timestamp,
-}
-
-impl Found {
-    /// Creates the consumer.
-    pub fn start(
-        self,
-        messages: &mut dyn Store,
-        store: ConsumerStore,
-        interest: &dyn ReplyInterest,
-    ) -> StoreResult<Consumer> {
-        let Found { name, created, context, seed, visible, recovering, asleep, now, .. } = self;
-        let mut turn = Turn { store: messages, interest, visible, now };
-        // The interest watch reports later whether the consumer is active.
-        let active = false;
-        let new = NewConsumer {
-            name,
-            created,
-            store,
-            context,
-            seed,
-            active,
-            recovering,
-            asleep,
-            stream_is_replicated: self.stream_is_replicated,
-        };
-        Consumer::new(&mut turn, new)
-    }
 }
 
 impl StreamEntry {
@@ -119,40 +67,12 @@ impl StreamEntry {
         Ok(ConsumerPlan::Create(config))
     }
 
-    /// Returns the name of a new consumer, and the work that creates it with its files, and its cost.
-    pub(crate) fn consumer_creator(
-        &mut self,
-        mut config: ConsumerConfig,
-        cx: &mut ShardContext<'_>,
-    ) -> Option<(String, Cost, impl CreateConsumer + use<>)> {
-        let mut name = config.given_name().to_owned();
-        if name.is_empty() {
-            name = admission::generated_name(cx.random.next());
-        }
-        let created = cx.now.to_date_time();
-        if config.name.is_empty() && config.is_durable() {
-            config.name.clone_from(&name);
-        }
-        let directory = self.consumer_directory(cx);
-        let (storage, disk) = (self.stream.config().storage, cx.files.disk().clone());
-        let found = self.new_consumer(&name, created, cx)?;
-        let searches = Consumer::searches_at_start(&config);
-        let cost = self.cost_on(searches, has_files(storage, &config));
-        Some((name, cost, move |store: &mut dyn Store| {
-            // Remove the leftovers of an interrupted creation.
-            let left = directory.path.join(&found.name);
-            remove_dir_if_exists(disk.as_ref(), &left)
-                .map_err(|error| StoreError::Io(error.to_string()))?;
-            let own = open_consumer(&directory, storage, &found.name, created, config)?;
-            found.start(store, own, &AlwaysInterested)
-        }))
-    }
-
     pub(crate) fn update_consumer(
         &mut self,
         id: ConsumerId,
         mut config: ConsumerConfig,
         action: ConsumerAction,
+        counted: Option<Counted>,
         cx: &mut ShardContext<'_>,
     ) -> Result<(), ApiError> {
         let Some(entry) = self.consumers.get(id) else {
@@ -165,40 +85,30 @@ impl StreamEntry {
         if self.stream.config().retention == RetentionPolicy::WorkQueue {
             admission::check_partition(&config, self.consumers.configs())?;
         }
-        self.change_consumer(id, config, Consumer::update_config, cx)
+        self.change_consumer(id, cx, |consumer, turn| {
+            consumer.with_count(counted, |it| it.update_config(turn, config))
+        })
     }
 
-    /// Changes a consumer by `apply`: [`Consumer::update_config`] for a request, [`Consumer::follow_config`] for a
-    /// decision of the meta group.
-    pub(crate) fn change_consumer(
+    /// Has `change` give a consumer a new configuration. Then updates the filter index, the stream's
+    /// interest and the delivery watch.
+    fn change_consumer(
         &mut self,
         id: ConsumerId,
-        config: ConsumerConfig,
-        apply: fn(&mut Consumer, &mut Turn<'_>, ConsumerConfig) -> Result<(), ApiError>,
         cx: &mut ShardContext<'_>,
+        change: impl FnOnce(&mut Consumer, &mut Turn<'_>) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
-        let old = self.consumers.get(id).map(|entry| entry.consumer.config().clone());
-        let old = old.ok_or(ErrorKind::ConsumerDoesNotExist)?;
-        let updated =
-            self.with_consumer(id, cx, |entry, turn| apply(&mut entry.consumer, turn, config));
-        updated.unwrap_or(Ok(()))?;
-        self.refresh_consumer(id, &old, cx);
-        Ok(())
-    }
-
-    /// Updates the filter index, stream interest and delivery watch after a consumer's configuration has changed.
-    fn refresh_consumer(
-        &mut self,
-        id: ConsumerId,
-        old: &ConsumerConfig,
-        cx: &mut ShardContext<'_>,
-    ) {
-        let Some(entry) = self.consumers.get(id) else { return };
-        let config = entry.consumer.config().clone();
-        self.consumers.reindex(id, old);
-        self.record_interest(old);
-        self.record_interest(&config);
-        if self.consumers.get(id).is_some_and(|entry| entry.consumer.is_asleep()) {
+        let changed = self.with_consumer(id, cx, |entry, turn| {
+            let old = entry.consumer.config().clone();
+            change(&mut entry.consumer, turn).map(|()| old)
+        });
+        let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
+        self.consumers.reindex(id, &old);
+        let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return Ok(()) };
+        let config = consumer.config();
+        self.consumers.record_interest(&old, &mut self.stream);
+        self.consumers.record_interest(config, &mut self.stream);
+        if consumer.is_asleep() {
             // A follower does not request this itself, and this server may lead the stream.
             if !old.filters().eq(config.filters()) {
                 self.release_from(StreamSequence::ZERO, cx);
@@ -208,56 +118,157 @@ impl StreamEntry {
         {
             self.watch_delivery(id, cx);
         }
-    }
-
-    /// Where the consumers of a stream keep their files.
-    pub(crate) fn consumer_directory(&mut self, cx: &ShardContext<'_>) -> Arc<ConsumerDirectory> {
-        let make = || cx.files.consumer_directory(&self.account, &self.name);
-        self.consumer_directory.get_or_insert_with(make).clone()
-    }
-
-    /// Collects the parts of a new consumer other than its store.
-    pub(crate) fn new_consumer(
-        &mut self,
-        name: &str,
-        created: DateTime,
-        cx: &mut ShardContext<'_>,
-    ) -> Option<Found> {
-        let seed = cx.random.next();
-        let context = cx.accounts.get(&self.account)?.context.clone();
-        let visible = self.stream.committed_sequence();
-        let name = name.to_owned();
-        let (recovering, asleep) = (false, false);
-        let stream_is_replicated =
-            self.stream.is_replicated() || self.stream.config().num_replicas > 1;
-        Some(Found {
-            name,
-            created,
-            context,
-            seed,
-            visible,
-            recovering,
-            asleep,
-            stream_is_replicated,
-            now: cx.now,
-        })
-    }
-
-    /// Recovers a stored consumer from its open store.
-    pub(crate) fn restore_consumer(
-        &mut self,
-        name: &str,
-        own: ConsumerStore,
-        created: DateTime,
-        cx: &mut ShardContext<'_>,
-    ) -> StoreResult<()> {
-        let found = self.new_consumer(name, created, cx).ok_or(StoreError::Closed)?;
-        let interest = Listeners { out: cx.out, account: &self.account };
-        let found = Found { recovering: true, ..found };
-        let consumer = found.start(self.stream.store(), own, &interest)?;
-        let id = self.add_consumer(consumer, Handover::None, cx);
-        self.consumers.record_refiltered(id);
         Ok(())
+    }
+
+    /// Creates a consumer that a cluster has assigned, opens the one stored by an earlier run, or
+    /// updates the running one. A replica stays idle until the cluster drives it. A consumer that has
+    /// no state on this server yet starts with `initial`. [`StreamEntry::convert_consumer`] must follow
+    /// unless the consumer stays in its group.
+    ///
+    /// A job creates a consumer that must search a large stream. [`ShardEvent::Ready`] or
+    /// [`ShardEvent::Failed`] then follows, and the assignment must be carried out again.
+    ///
+    /// # Errors
+    /// When its files cannot be created or read, or the update is not allowed.
+    pub fn host_consumer(
+        &mut self,
+        name: &str,
+        config: ConsumerConfig,
+        created: DateTime,
+        is_replica: bool,
+        initial: Option<ConsumerState>,
+        cx: &mut ShardContext<'_>,
+    ) -> Poll<Result<ConsumerId, ApiError>> {
+        if let Some(id) = self.consumers.id_of(name) {
+            if let Some(entry) = self.consumers.get_mut(id)
+                && entry.handover == Handover::Created
+            {
+                entry.handover = Handover::None;
+                self.pump_consumer(id, cx);
+            }
+            if self.consumers.get(id).is_some_and(|entry| *entry.consumer.config() != config) {
+                self.change_consumer(id, cx, |it, turn| it.follow_config(turn, config))?;
+                self.store_replica_config(id, cx);
+            }
+            return Poll::Ready(Ok(id));
+        }
+        // A stream that is busy is starting, and its consumers are not asked for again.
+        let is_slow = !is_replica
+            && !self.is_busy()
+            && !Consumer::starts_quickly(&config, self.stream.store());
+        let stored = cx.files.stored_consumer(&self.account, &self.name, name);
+        // The reference writes no time for some consumers.
+        let is_same = |at: DateTime| at.is_zero() || at.to_timestamp() == created.to_timestamp();
+        let is_there = stored.as_ref().is_some_and(|stored| is_same(stored.created));
+        if stored.is_some() && !is_there {
+            cx.files.remove_stored_consumer(&self.account, &self.name, name, cx.out);
+        }
+        let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
+        let files = self.consumer_files((name, created), config, cx);
+        let builder = ConsumerBuilder::new(&self.account, &self.stream, (name, created), cx);
+        let mut builder = builder.map_err(|_| ErrorKind::StreamNotFound)?;
+        (builder.recovering, builder.asleep) = (is_there && !is_replica, is_replica);
+        let needs_job = is_slow && !is_there && initial.is_none();
+        // A replica's state is in its log. Any state in its files predates the log.
+        let earlier = (is_replica && is_there).then(|| files.open().ok()).flatten();
+        let earlier =
+            earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
+        // No log has the initial state of a replica, so its files must.
+        let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
+        let create = move |messages: &mut dyn Store| {
+            let own = if is_replica {
+                ConsumerStore::in_memory(&files.name, files.config)
+            } else {
+                files.open()
+            };
+            builder.build(messages, own?, earlier.or(initial))
+        };
+        if needs_job {
+            if self.queue.can_lend_to_reader() {
+                let name = name.to_owned();
+                self.spawn_on_store(self.cost_by_size(), create, cx, |entry, made, cx| {
+                    entry.add_created(name, made, cx);
+                });
+            }
+            return Poll::Pending;
+        }
+        let made =
+            create(self.stream.store()).map_err(|error| not_created(name, &error, cx.out))?;
+        let handover = if is_unsaved { Handover::Unsaved } else { Handover::None };
+        let id = self.add_consumer(made, handover, cx);
+        if !is_unsaved && !has_config {
+            self.store_replica_config(id, cx);
+        }
+        Poll::Ready(Ok(id))
+    }
+
+    /// Adds the consumer that a job of [`StreamEntry::host_consumer`] has created. That happens at once, so that it misses
+    /// no change of its stream.
+    fn add_created(
+        &mut self,
+        name: String,
+        made: StoreResult<Consumer>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        let mut event = ShardEvent::Ready(self.key());
+        if self.queue.phase() != Phase::Ending {
+            match made {
+                Ok(made) => _ = self.add_consumer(made, Handover::Created, cx),
+                Err(error) => {
+                    let error = not_created(&name, &error, cx.out);
+                    event = ShardEvent::Failed(self.key(), Some(name), error);
+                }
+            }
+            self.queue.owe_turn();
+        }
+        cx.for_cluster.push(event);
+    }
+
+    /// What opens the store of one of its consumers.
+    pub(crate) fn consumer_files(
+        &mut self,
+        (name, created): (&str, DateTime),
+        config: ConsumerConfig,
+        cx: &ShardContext<'_>,
+    ) -> ConsumerFiles {
+        let make = || cx.files.consumer_directory(&self.account, &self.name);
+        let directory = self.consumer_directory.get_or_insert_with(make).clone();
+        let storage = self.stream.config().storage;
+        ConsumerFiles { directory, storage, name: name.to_owned(), created, config }
+    }
+
+    /// Recovers a stored consumer, whose store may be among the `opened` ones. Returns the text for the log if that fails.
+    pub(crate) fn recover_consumer(
+        &mut self,
+        StoredConsumer { name, meta, .. }: StoredConsumer,
+        opened: &mut Opened,
+        cx: &mut ShardContext<'_>,
+    ) -> Result<(), String> {
+        // The reference writes no time for some that have no name of their own.
+        let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
+        let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
+        let own =
+            own.map_or_else(|| self.consumer_files((&name, created), meta.config, cx).open(), Ok);
+        let restored = own.and_then(|own| {
+            let mut builder =
+                ConsumerBuilder::new(&self.account, &self.stream, (&name, created), cx)?;
+            builder.recovering = true;
+            let interest = Listeners { out: cx.out, account: &self.account };
+            let consumer = builder.build_with(self.stream.store(), own, &interest)?;
+            let id = self.add_consumer(consumer, Handover::None, cx);
+            self.consumers.record_refiltered(id);
+            Ok(())
+        });
+        let Err(error) = restored else { return Ok(()) };
+        let text = format!("    Error restoring consumer '{name}' state: {error}");
+        // Its delivery state is unknown, so remove it: its client must create it again.
+        if matches!(error, StoreError::CorruptState) {
+            let path = cx.files.stream_dir(&self.account, &self.name);
+            remove_dir_if_exists(cx.files.disk().as_ref(), &paths::consumers(&path).join(&name))
+                .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
+        }
+        Err(text)
     }
 
     /// Registers a new or recovered consumer, and subscribes for it.
@@ -272,45 +283,26 @@ impl StreamEntry {
         let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
         self.consumers.insert(ConsumerEntry::new(id, consumer, handover));
         cx.parents.insert(id, self.id);
-        self.record_interest(&config);
+        self.consumers.record_interest(&config, &mut self.stream);
         if !is_asleep {
-            self.subscribe_consumer(id, cx);
-            self.watch_delivery(id, cx);
+            self.connect_consumer(id, cx);
             self.pump_consumer(id, cx);
         }
         id
     }
 
-    /// Subscribes to a consumer's acknowledgements, flow control and pull requests.
-    pub(crate) fn subscribe_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        let Some(entry) = self.consumers.get(id) else { return };
-        let (name, config) = (entry.consumer.name(), entry.consumer.config());
-        let Some(account) = cx.accounts.get(&self.account) else { return };
-        let from = self.id.client();
-        let (owner, stream_name) = (&self.account, &self.name);
-        let mut subscribe =
-            |subject: &str, target| cx.out.subscribe(owner, from, subject, None, target);
-        if config.takes_acks() {
-            subscribe(&ack_subscription(stream_name, name), Target::Ack(id));
-            if !std::mem::replace(&mut self.takes_acks, true) {
-                let subject = account.context.ack_subscription_v2(stream_name);
-                subscribe(&subject, Target::StreamAck(self.id));
-            }
+    /// Subscribes for a consumer that delivers, or ends the subscriptions of one that does not.
+    pub(crate) fn connect_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return };
+        if consumer.is_asleep() {
+            return self.subscriptions.remove_consumer(id, cx.out);
         }
-        if config.flow_control {
-            for subject in account.context.flow_control_subscriptions(stream_name, name) {
-                subscribe(&subject, Target::FlowControl(id));
-            }
-        }
-        // A pull request to a push consumer gets an error. Nobody pulls from the consumers of MQTT sessions, and
-        // there may be one for every device, so they do without this subscription.
-        if !config.deliver_subject.starts_with(MQTT_DELIVERY_PREFIX) {
-            subscribe(&next_subscription(stream_name, name), Target::Next(id));
-        }
+        self.subscriptions.add_consumer(id, consumer.name(), consumer.config(), cx);
+        self.watch_delivery(id, cx);
     }
 
     /// Watches the interest in a push consumer's deliver subject.
-    pub(crate) fn watch_delivery(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+    fn watch_delivery(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get(id) else { return };
         let config = entry.consumer.config();
         let subject = config.deliver_subject.as_str();
@@ -333,19 +325,6 @@ impl StreamEntry {
         self.with_consumer(id, cx, |it, turn| it.consumer.interest_changed(active, turn.now));
     }
 
-    /// Updates a stream's interest in the filters of one consumer that was added, changed or removed.
-    pub(crate) fn record_interest(&mut self, config: &ConsumerConfig) {
-        let count = self.consumers.public_count() as u64;
-        // Only interest streams use the filters.
-        if self.stream.config().retention != RetentionPolicy::Interest {
-            return self.stream.set_interest([], count);
-        }
-        for filter in filters_of(config) {
-            let wanted = self.consumers.has_filter(filter);
-            self.stream.record_interest(filter.as_bytes(), wanted, count);
-        }
-    }
-
     /// Deletes a consumer whose stream still exists.
     pub(crate) fn remove_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
@@ -359,13 +338,11 @@ impl StreamEntry {
             let name = entry.consumer.name();
             cx.out.log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
         }
-        // Carry out its last effects before removing it.
-        self.pump_consumer(id, cx);
-        let Some(entry) = self.take_consumer(id, cx) else { return };
-        self.record_interest(entry.consumer.config());
-        self.release(entry.responses, None, cx);
+        if !self.drop_consumer(id, cx) {
+            return;
+        }
         // A stream that is starting has consumers that are not open yet.
-        let empty = self.consumers.is_empty() && self.phase() == Phase::Running;
+        let empty = self.consumers.is_empty() && self.queue.phase() == Phase::Running;
         let retention = self.stream.config().retention;
         if retention == RetentionPolicy::Interest {
             if empty && !self.stream.is_replicated() {
@@ -381,6 +358,15 @@ impl StreamEntry {
         }
     }
 
+    /// Carries out the last effects of a deleted consumer, and drops it. False if it has left already.
+    pub(crate) fn drop_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) -> bool {
+        self.pump_consumer(id, cx);
+        let Some(entry) = self.take_consumer(id, cx) else { return false };
+        self.consumers.record_interest(entry.consumer.config(), &mut self.stream);
+        self.release(entry.responses, None, cx);
+        true
+    }
+
     /// Takes a consumer out of the engine, and ends its subscriptions.
     pub(crate) fn take_consumer(
         &mut self,
@@ -391,47 +377,10 @@ impl StreamEntry {
         cx.parents.remove(&id);
         work_counter::count(STEPS_OF_A_CONSUMER);
         cx.schedule.forget(Asset::Consumer(id));
-        unsubscribe(id, &self.account, cx.out);
-        if self.consumers.is_empty() && std::mem::take(&mut self.takes_acks) {
-            cx.out.unsubscribe_all(Target::StreamAck(self.id));
+        self.subscriptions.remove_consumer(id, cx.out);
+        if self.consumers.is_empty() {
+            self.subscriptions.end_acks(cx.out);
         }
         Some(entry)
     }
-
-    pub(crate) fn reset_consumer(
-        &mut self,
-        id: ConsumerId,
-        message: &Incoming,
-        cx: &mut ShardContext<'_>,
-    ) {
-        let response = self.with_consumer(id, cx, |entry, turn| {
-            entry.consumer.reply_to_reset(turn, &message.header, &message.payload)
-        });
-        if let Some((json, is_done)) = response.filter(|_| !message.reply.is_empty()) {
-            let mut header = Vec::new();
-            let asks = headers::value(&message.header, headers::STREAM_IDENTITY).is_some();
-            if asks && is_done {
-                let identity = self.stream.identity();
-                headers::append(&mut header, headers::STREAM_IDENTITY, &identity);
-            }
-            let response = PendingReply::to_reset(
-                cx.settings.replies_in(&self.account),
-                message.reply.clone(),
-                json,
-            );
-            let response = response.with_header(header);
-            match self.consumers.get_mut(id).and_then(|entry| entry.unsent.as_mut()) {
-                Some(unsent) => unsent.reply_when_committed(response, cx.out),
-                None => self.hold(SyncTarget::Consumer(id), response, cx),
-            }
-        }
-    }
 }
-
-/// The work that creates a consumer, with its files, on its stream's store.
-pub(crate) trait CreateConsumer:
-    FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send
-{
-}
-
-impl<F: FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send> CreateConsumer for F {}

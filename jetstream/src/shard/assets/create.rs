@@ -2,7 +2,7 @@
 //!
 //! Creating a file waits for the file system's journal, which is slow while other streams sync. So a task creates
 //! the files of a new stream. Control has its name and subjects meanwhile, and requests about it wait. For a cluster, see
-//! [`Shard::open_ahead`].
+//! [`Shard::host_stream`].
 
 use crate::api::error::ErrorKind;
 use crate::config::{StorageType, StreamConfig};
@@ -14,7 +14,6 @@ use crate::shard::catalog::Existing;
 use crate::shard::catalog::validate::Planned;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::ids::GlobalStreamId;
-use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::store_queue::Input;
 use crate::shard::{Host, Level, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target};
@@ -239,8 +238,8 @@ impl Shard {
         let staging: Box<dyn StagingArea> = match config.storage {
             StorageType::Memory => Box::new(MemoryStaging),
             StorageType::File => {
-                let dir = paths::batches(&self.files.stream_dir(account, &config.name));
-                Box::new(FileStaging::new(&self.files, account, dir, now))
+                let dir = self.files.stream_dir(account, &config.name);
+                Box::new(FileStaging::new(&self.files, account, &dir, now))
             }
         };
         let state = self.accounts.get(account);

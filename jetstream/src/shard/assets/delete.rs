@@ -9,11 +9,9 @@ use crate::disk::DiskJob;
 use crate::shard::api::request::ApiResult;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
-use crate::shard::scheduler::store_queue::{Backlog, Phase};
+use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
-use crate::shard::{
-    Host, Level, ParallelFor, Shard, ShardContext, StreamEntry, StreamId, StreamKey,
-};
+use crate::shard::{Host, Level, ParallelFor, Shard, ShardContext, StreamEntry, StreamId};
 use crate::store::error::StoreError;
 use crate::stream::Stream;
 use crate::util::time::Timestamp;
@@ -116,7 +114,8 @@ impl Shard {
             // In a cluster the requests that wait are dropped: the stream may go on elsewhere.
             let is_alone = shard.settings().clustered.is_none();
             let entry = shard.streams.get_mut(id).filter(|_| is_alone);
-            let name = entry.and_then(|entry| entry.keep_requests(&mut shard.backlog));
+            let name =
+                entry.and_then(|entry| shard.backlog.keep_for_name(entry.key(), &mut entry.queue));
             let deleted = shard.delete_lone_stream(id, now, out);
             then(shard, deleted, now, out);
             if let Some(name) = name {
@@ -161,14 +160,13 @@ impl Shard {
         out: &mut dyn Host,
     ) -> Option<StreamEntry> {
         let mut entry = *self.streams.remove(id)?;
-        entry.unsubscribe_all(&mut self.context(now, out));
-        self.ready.wake(&mut entry.parked);
-        entry.store_queue = None;
+        entry.subscriptions.end(entry.consumers.ids(), &mut self.context(now, out));
+        entry.queue.close(&mut self.ready);
         self.schedule.forget(Asset::Stream(id));
         self.replies.set_publish_acks(&mut entry.held, 0);
         self.catalog.assignments().unassign(&entry.account, &entry.name);
         self.accounts.set_stream(&entry.account, &entry.name, None);
-        self.run_step(entry.forget_subjects(), now, out);
+        self.run_step(entry.subscriptions.forget_subjects(), now, out);
         Some(entry)
     }
 
@@ -183,9 +181,8 @@ impl Shard {
     /// Begins to stop a stream, while others are served. Its files are closed once it neither runs
     /// nor [`is_opening`](crate::shard::Openings::is_opening).
     pub fn start_unloading(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
-        let entry = self.streams.get(id).filter(|entry| entry.phase() != Phase::Ending);
-        let Some(StreamEntry { account, name, .. }) = entry else { return };
-        let key = StreamKey::new(account, name);
+        let entry = self.streams.get(id).filter(|entry| entry.queue.phase() != Phase::Ending);
+        let Some(key) = entry.map(StreamEntry::key) else { return };
         let part = move |shard: &mut Shard, now, out: &mut dyn Host| {
             let mut closing = Closing::default();
             if shard.unload_step(id, &mut closing, now, out) {
@@ -227,9 +224,9 @@ impl Shard {
 impl StreamEntry {
     /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go with the stream's.
     fn dismiss_consumers(&mut self, cx: &mut ShardContext<'_>) -> Progress<()> {
-        let is_leased = self.is_leased();
+        let is_leased = self.queue.is_leased();
         if self.is_busy() || !self.consumers.is_empty() {
-            self.suspend(Phase::Ending, cx);
+            self.queue.suspend(Phase::Ending, cx.backlog);
         }
         if is_leased {
             return Progress::AwaitsStore(self.id);
@@ -241,11 +238,7 @@ impl StreamEntry {
             if let Some(entry) = self.consumers.get_mut(consumer) {
                 entry.consumer.delete_with_stream(cx.now);
             }
-            self.pump_consumer(consumer, cx);
-            if let Some(entry) = self.take_consumer(consumer, cx) {
-                self.record_interest(entry.consumer.config());
-                self.release(entry.responses, None, cx);
-            }
+            self.drop_consumer(consumer, cx);
         }
         Progress::More
     }
@@ -254,12 +247,12 @@ impl StreamEntry {
     /// Returns whether that was all.
     fn drain_effects(&mut self, cx: &mut ShardContext<'_>) -> bool {
         self.pump_stream(cx);
-        !self.notifications.is_cut_short()
+        !self.is_cut_short
     }
 
     /// Moves a bounded number of its consumers into `closing`. Returns whether the stream can follow.
     fn unload_consumers(&mut self, closing: &mut Closing, cx: &mut ShardContext<'_>) -> bool {
-        self.suspend(Phase::Ending, cx);
+        self.queue.suspend(Phase::Ending, cx.backlog);
         for _ in 0..MAX_CONSUMERS_PER_TURN {
             let Some(id) = self.consumers.first() else { break };
             self.with_consumer(id, cx, |entry, _| entry.consumer.announce_shutdown());
@@ -268,14 +261,6 @@ impl StreamEntry {
             }
         }
         self.consumers.is_empty() && self.drain_effects(cx)
-    }
-
-    /// Has the input that waits for this stream wait for its name. Returns that if there is any.
-    fn keep_requests(&mut self, backlog: &mut Backlog) -> Option<StreamKey> {
-        let waiting = self.store_queue.as_mut()?.take_all();
-        let name = (!waiting.is_empty()).then(|| StreamKey::new(&self.account, &self.name))?;
-        waiting.into_iter().for_each(|it| backlog.push_by_name(name.clone(), it));
-        Some(name)
     }
 
     /// Stops the stream and its consumers with the server, and adds their final writes to `jobs`.

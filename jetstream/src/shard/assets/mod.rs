@@ -1,6 +1,7 @@
 //! Creating, updating and deleting the streams and consumers of a shard.
 
 pub(crate) mod assignments;
+pub(crate) mod consumer_builder;
 pub(crate) mod consumers;
 pub(crate) mod create;
 pub(crate) mod delete;
@@ -8,3 +9,4 @@ pub(crate) mod offline;
 pub(crate) mod retention;
 pub(crate) mod staging;
 pub(crate) mod subscriptions;
+pub(crate) mod update;

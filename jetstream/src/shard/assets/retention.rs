@@ -6,11 +6,13 @@ use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{Level, ShardContext, StreamEntry};
-use crate::store::error::StoreResult;
+use crate::shard::{ConsumerSet, Level, ShardContext, StreamEntry};
+use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::{Access, Store};
+use crate::stream::Stream;
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
 use crate::util::work_counter;
 use sublist::gsl::SimpleSublist;
 
@@ -54,6 +56,52 @@ pub(crate) struct Range {
     keeps_unwanted: bool,
     /// The task that has prepared the first message. If it failed, a second one would fail too.
     prepared: Option<Preparation>,
+}
+
+impl Range {
+    /// Removes a bounded number of messages. Returns the rest of the range, if any is left, or the
+    /// sequence that could not be removed. The caller must prepare a rest that is marked as prepared.
+    fn step(
+        self,
+        stream: &mut Stream,
+        consumers: &mut ConsumerSet,
+        now: Timestamp,
+    ) -> Result<Option<Range>, (StreamSequence, StoreError)> {
+        let Range { first, last, keeps_unwanted, prepared } = self;
+        if !stream.removes_acknowledged() {
+            return Ok(None);
+        }
+        let rest = |first, prepared| Range { first, prepared, ..self };
+        let mut sequence = first.max(stream.state().first_seq);
+        // A replica only proposes removals here.
+        let is_synced = matches!(prepared, Some(Preparation::Sync));
+        let waits = !is_synced && !stream.is_replicated() && stream.store().removal_waits();
+        for round in 0..MAX_RELEASED_PER_TURN {
+            if sequence > last {
+                return Ok(None);
+            }
+            let is_loaded = round == 0 && prepared.is_some();
+            if !is_loaded && !stream.store().is_cached(&Access::Remove(sequence)) {
+                return Ok(Some(rest(sequence, Some(Preparation::Load(sequence)))));
+            }
+            work_counter::count(1);
+            let mut is_put_off = false;
+            let stays = |subject: &[u8]| {
+                let demand = consumers.demand(sequence, subject);
+                let is_needed = demand.is_needed || (keeps_unwanted && !demand.is_taken);
+                is_put_off = waits && !is_needed;
+                is_needed || is_put_off
+            };
+            stream.acknowledged(sequence, stays, now).map_err(|error| (sequence, error))?;
+            if is_put_off {
+                return Ok(Some(rest(sequence, Some(Preparation::Sync))));
+            }
+            sequence = sequence.next();
+        }
+        // There may be a wide gap.
+        let first = stream.store().next_sequence_from(sequence).filter(|next| *next <= last);
+        Ok(first.map(|first| rest(first, None)))
+    }
 }
 
 /// The first message whose subject matches none of the filters.
@@ -129,7 +177,7 @@ impl StreamEntry {
         };
         self.release_range(range, cx);
         if searches {
-            self.release_later(Release::Unwanted, cx);
+            self.queue.push_release(Release::Unwanted, cx.backlog, cx.ready);
         }
     }
 
@@ -142,10 +190,13 @@ impl StreamEntry {
                     self.release_acked(first, last, cx);
                 }
                 if !all.is_empty() {
-                    self.release_later(Release::Acknowledged(all), cx);
+                    self.queue.push_release(Release::Acknowledged(all), cx.backlog, cx.ready);
                 }
             }
-            Release::Preparation(Preparation::Sync) => self.spawn_prepare_removal(cx),
+            Release::Preparation(Preparation::Sync) => {
+                // The removal meets the same error again, and reports it.
+                self.spawn_on_store(Cost::Waits, |store| store.prepare_removal(), cx, |_, _, _| {});
+            }
             Release::Preparation(Preparation::Load(sequence)) => {
                 let load = move |store: &mut dyn Store| store.prefetch(&Access::Remove(sequence));
                 self.spawn_on_store(Cost::Waits, load, cx, |_, (), _| {});
@@ -173,60 +224,22 @@ impl StreamEntry {
 
     fn release_range(&mut self, range: Range, cx: &mut ShardContext<'_>) {
         if self.is_busy() {
-            return self.release_later(Release::Range(range), cx);
+            return self.queue.push_release(Release::Range(range), cx.backlog, cx.ready);
         }
-        if let Some(rest) = self.release_step(range, cx) {
+        let rest = range.step(&mut self.stream, &mut self.consumers, cx.now);
+        let rest = rest.unwrap_or_else(|(sequence, error)| {
+            let label = self.label();
+            let text = format!("Could not remove message {sequence} of stream {label}: {error}");
+            cx.out.log(Level::Warn, &text);
+            None
+        });
+        if let Some(rest) = rest {
             if let Some(preparation) = rest.prepared {
-                self.release_later(Release::Preparation(preparation), cx);
+                self.queue.push_release(Release::Preparation(preparation), cx.backlog, cx.ready);
             }
-            self.release_later(Release::Range(rest), cx);
+            self.queue.push_release(Release::Range(rest), cx.backlog, cx.ready);
         }
         self.mark_dirty(cx);
         self.pump_stream(cx);
-    }
-
-    /// Returns the rest of the range, if any is left. The caller must prepare a rest that is marked as prepared.
-    fn release_step(&mut self, range: Range, cx: &mut ShardContext<'_>) -> Option<Range> {
-        let Range { first, last, keeps_unwanted, prepared } = range;
-        let StreamEntry { account, name, stream, consumers, .. } = self;
-        if !stream.removes_acknowledged() {
-            return None;
-        }
-        let mut sequence = first.max(stream.state().first_seq);
-        // A replica only proposes removals here.
-        let is_synced = matches!(prepared, Some(Preparation::Sync));
-        let waits = !is_synced && !stream.is_replicated() && stream.store().removal_waits();
-        for round in 0..MAX_RELEASED_PER_TURN {
-            if sequence > last {
-                return None;
-            }
-            let is_loaded = round == 0 && prepared.is_some();
-            if !is_loaded && !stream.store().is_cached(&Access::Remove(sequence)) {
-                let prepared = Some(Preparation::Load(sequence));
-                return Some(Range { first: sequence, prepared, ..range });
-            }
-            work_counter::count(1);
-            let mut is_put_off = false;
-            let stays = |subject: &[u8]| {
-                let demand = consumers.demand(sequence, subject);
-                let is_needed = demand.is_needed || (keeps_unwanted && !demand.is_taken);
-                is_put_off = waits && !is_needed;
-                is_needed || is_put_off
-            };
-            if let Err(error) = stream.acknowledged(sequence, stays, cx.now) {
-                let text = format!(
-                    "Could not remove message {sequence} of stream '{account} > {name}': {error}"
-                );
-                cx.out.log(Level::Warn, &text);
-                return None;
-            }
-            if is_put_off {
-                return Some(Range { first: sequence, prepared: Some(Preparation::Sync), ..range });
-            }
-            sequence = sequence.next();
-        }
-        // There may be a wide gap.
-        let first = stream.store().next_sequence_from(sequence).filter(|next| *next <= last)?;
-        Some(Range { first, prepared: None, ..range })
     }
 }

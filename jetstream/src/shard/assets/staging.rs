@@ -1,13 +1,16 @@
 //! The stores in which the atomic batches of a stream in files wait for their commit.
 
 use crate::config::{StorageType, StreamConfig};
-use crate::shard::Files;
+use crate::disk::remove_dir_if_exists;
+use crate::shard::recovery::paths;
+use crate::shard::{Files, Host, Level};
 use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::file::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE};
+use crate::stream::Stream;
 use crate::stream::context::StagingArea;
 use crate::util::time::{DateTime, Timestamp};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// One store for each batch, in a directory of its own. It is encrypted like its stream.
 pub(crate) struct FileStaging {
@@ -18,8 +21,23 @@ pub(crate) struct FileStaging {
 }
 
 impl FileStaging {
-    pub fn new(files: &Files, account: &str, dir: PathBuf, now: Timestamp) -> FileStaging {
+    pub fn new(files: &Files, account: &str, stream_dir: &Path, now: Timestamp) -> FileStaging {
+        let dir = paths::batches(stream_dir);
         FileStaging { files: files.clone(), account: account.to_owned(), dir, now }
+    }
+
+    /// Completes the batch that a stream was committing when the server stopped, and drops other ones.
+    pub fn recover(mut self, stream: &mut Stream, out: &mut dyn Host) {
+        let finished = stream.unfinished_batch().map_or(Ok(()), |(hash, stored)| {
+            stream.recover_batch(&mut *self.open(&hash)?, stored, self.now).map(drop)
+        });
+        if let Err(error) = finished {
+            // The stage is kept: the next start may be able to read it to its end.
+            let label = format!("'{} > {}'", self.account, stream.config().name);
+            out.log(Level::Warn, &format!("  Error recovering a batch of stream {label}: {error}"));
+        } else if let Err(error) = remove_dir_if_exists(self.files.disk().as_ref(), &self.dir) {
+            out.log(Level::Warn, &format!("Could not remove {}: {error}", self.dir.display()));
+        }
     }
 }
 

@@ -1,9 +1,11 @@
-//! A stream's subscriptions: its subjects, direct gets, and its mirror or sources.
+//! A stream's subscriptions: its subjects, direct gets, its mirror or sources, and its consumers.
 
+use crate::config::{ConsumerConfig, StreamConfig};
+use crate::consumer::subjects::{ack_subscription, next_subscription};
 use crate::shard::ids::GlobalStreamId;
-use crate::shard::scheduler::run_queue::{NextStep, Progress, Runnable};
-use crate::shard::{ShardContext, StreamEntry, StreamId, Target};
-use crate::stream::SubscriptionId;
+use crate::shard::scheduler::run_queue::{NextStep, Progress};
+use crate::shard::{ConsumerId, Host, ShardContext, StreamId, StreamKey, Target, Watcher};
+use crate::stream::{Stream, SubscriptionId};
 use crate::util::work_counter;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
@@ -17,41 +19,198 @@ const MAX_SUBSCRIBED_PER_TURN: usize = 100;
 /// The cost of a subscription, in subject comparisons.
 const STEPS_OF_A_SUBSCRIPTION: usize = 20;
 
+/// The prefix of the deliver subjects of consumers that MQTT sessions create.
+const MQTT_DELIVERY_PREFIX: &str = "$MQTT.";
+
 /// What a stream is subscribed to.
 ///
 /// Invariant: the host and the catalog's index have `subjects` once `changes` are applied.
-#[derive(Default)]
 pub(crate) struct Subscriptions {
+    id: StreamId,
+    stream: StreamKey,
     subjects: Arc<[String]>,
     changes: Option<Box<SubjectChanges>>,
     /// For direct gets, with their targets.
     direct: Vec<(String, Target)>,
     sources: BTreeSet<SubscriptionId>,
+    /// Some consumer takes acknowledgements, so the stream is subscribed to the version 2 ack subjects.
+    takes_acks: bool,
 }
 
 impl Subscriptions {
+    pub fn new(id: StreamId, stream: StreamKey) -> Subscriptions {
+        let (subjects, direct, sources) = Default::default();
+        Subscriptions { id, stream, subjects, changes: None, direct, sources, takes_acks: false }
+    }
+
+    fn subscribe(&self, subject: &str, queue: Option<&str>, target: Target, out: &mut dyn Host) {
+        out.subscribe(&self.stream.account, self.id.client(), subject, queue, target);
+    }
+
     /// Whether subscriptions are still to be made or ended.
     pub fn is_changing(&self) -> bool {
         self.changes.is_some()
     }
 
+    /// Follows the stream's configuration and role. [`Subscriptions::apply_changes`] must follow.
+    pub fn update(&mut self, stream: &Stream, cx: &mut ShardContext<'_>) {
+        let config = stream.config();
+        // In a cluster, rate limits follow the assignments, which every server has.
+        if cx.settings.clustered.is_none() {
+            cx.out.limit_rate(&self.stream.account, &self.stream.name, Some(config));
+        }
+        // A sealed stream subscribes too, so that publishers get an error.
+        self.set_subjects(if stream.leads() { config.subjects.clone() } else { [].into() });
+        self.update_direct(stream, cx.out);
+    }
+
     fn set_subjects(&mut self, wanted: Arc<[String]>) {
-        self.changes
-            .get_or_insert_default()
-            .extend(SubjectChanges::between(&self.subjects, &wanted));
+        self.changes.get_or_insert_default().add(&self.subjects, &wanted);
         self.subjects = wanted;
+    }
+
+    /// Applies a bounded number of the changes of subjects.
+    pub fn apply_changes(&mut self, cx: &mut ShardContext<'_>) {
+        let Some(changes) = &mut self.changes else { return };
+        let (owner, target) = (&self.stream.account, Target::Publish(self.id));
+        let key = GlobalStreamId::new(cx.shard, self.id);
+        for _ in 0..MAX_SUBSCRIBED_PER_TURN {
+            work_counter::count(STEPS_OF_A_SUBSCRIPTION);
+            if let Some(subject) = changes.dropped.pop_front() {
+                cx.out.unsubscribe(owner, &subject, target);
+                cx.catalog.assignments().forget_subjects(owner, key, &[subject]);
+            } else if let Some(subject) = changes.added.pop_front() {
+                cx.out.subscribe(owner, self.id.client(), &subject, None, target);
+                cx.catalog.assignments().index_subject(owner, key, &subject);
+            } else {
+                cx.catalog.assignments().mark_indexed(owner, &self.stream.name, &self.subjects);
+                self.changes = None;
+                return;
+            }
+        }
+    }
+
+    /// Subscribes to direct gets as the configuration says. A replica serves them only while it is current.
+    pub fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
+        let (config, is_current) = (stream.config(), stream.replica_status().is_current);
+        let own = config.allow_direct.then_some(self.stream.name.as_str());
+        // The leader of a mirror waits until it has caught up with the origin.
+        let origin = origin_of(config).filter(|_| !stream.leads());
+        let names = own.into_iter().chain(origin).filter(|_| is_current);
+        let wanted: Vec<_> = names.flat_map(|name| direct_subjects(name, self.id)).collect();
+        for (subject, target) in self.direct.extract_if(.., |present| !wanted.contains(present)) {
+            out.unsubscribe(&self.stream.account, &subject, target);
+        }
+        self.add_direct(wanted, out);
+    }
+
+    /// Lets a mirror that has caught up serve direct gets for its origin too.
+    pub fn serve_origin_gets(&mut self, config: &StreamConfig, out: &mut dyn Host) {
+        if let Some(origin) = origin_of(config) {
+            self.add_direct(direct_subjects(origin, self.id), out);
+        }
+    }
+
+    fn add_direct(&mut self, wanted: Vec<(String, Target)>, out: &mut dyn Host) {
+        for direct in wanted {
+            if !self.direct.contains(&direct) {
+                self.subscribe(&direct.0, Some(DIRECT_QUEUE), direct.1, out);
+                self.direct.push(direct);
+            }
+        }
     }
 
     pub fn has_source(&self, source: SubscriptionId) -> bool {
         self.sources.contains(&source)
     }
 
-    pub fn set_source(&mut self, source: SubscriptionId, is_subscribed: bool) {
-        if is_subscribed {
-            self.sources.insert(source);
-        } else {
-            self.sources.remove(&source);
+    pub fn add_source(&mut self, source: SubscriptionId, subject: &[u8], out: &mut dyn Host) {
+        self.sources.insert(source);
+        self.subscribe(
+            &String::from_utf8_lossy(subject),
+            None,
+            Target::Source(self.id, source),
+            out,
+        );
+    }
+
+    pub fn remove_source(&mut self, source: SubscriptionId, out: &mut dyn Host) {
+        self.sources.remove(&source);
+        out.unsubscribe_all(Target::Source(self.id, source));
+    }
+
+    /// Subscribes to a consumer's acknowledgements, flow control and pull requests.
+    pub fn add_consumer(
+        &mut self,
+        id: ConsumerId,
+        name: &str,
+        config: &ConsumerConfig,
+        cx: &mut ShardContext<'_>,
+    ) {
+        let Some(account) = cx.accounts.get(&self.stream.account) else { return };
+        let stream = &self.stream.name;
+        if config.takes_acks() {
+            self.subscribe(&ack_subscription(stream, name), None, Target::Ack(id), cx.out);
+            if !std::mem::replace(&mut self.takes_acks, true) {
+                let subject = account.context.ack_subscription_v2(stream);
+                self.subscribe(&subject, None, Target::StreamAck(self.id), cx.out);
+            }
         }
+        if config.flow_control {
+            for subject in account.context.flow_control_subscriptions(stream, name) {
+                self.subscribe(&subject, None, Target::FlowControl(id), cx.out);
+            }
+        }
+        // A pull request to a push consumer gets an error. Nobody pulls from the consumers of MQTT sessions, and
+        // there may be one for every device, so they do without this subscription.
+        if !config.deliver_subject.starts_with(MQTT_DELIVERY_PREFIX) {
+            self.subscribe(&next_subscription(stream, name), None, Target::Next(id), cx.out);
+        }
+    }
+
+    /// Ends the subscriptions of a consumer, and the watch of its deliver subject.
+    pub fn remove_consumer(&self, id: ConsumerId, out: &mut dyn Host) {
+        for target in [Target::Ack, Target::FlowControl, Target::Next, Target::DeadLetter] {
+            out.unsubscribe_all(target(id));
+        }
+        out.watch(&self.stream.account, None, Watcher::Consumer(id));
+    }
+
+    /// Ends the subscription that the consumers have shared, now that none is left.
+    pub fn end_acks(&mut self, out: &mut dyn Host) {
+        if std::mem::take(&mut self.takes_acks) {
+            out.unsubscribe_all(Target::StreamAck(self.id));
+        }
+    }
+
+    /// Ends the subscriptions of the stream and its consumers.
+    pub fn end(&self, consumers: impl Iterator<Item = ConsumerId>, cx: &mut ShardContext<'_>) {
+        if cx.settings.clustered.is_none() {
+            cx.out.limit_rate(&self.stream.account, &self.stream.name, None);
+        }
+        consumers.for_each(|id| self.remove_consumer(id, cx.out));
+        for source in &self.sources {
+            cx.out.unsubscribe_all(Target::Source(self.id, *source));
+        }
+        for target in [Target::Publish, Target::DirectGet, Target::DirectGetLast, Target::StreamAck]
+        {
+            cx.out.unsubscribe_all(target(self.id));
+        }
+    }
+
+    /// The steps that remove the subjects of a deleted stream from the catalog's index.
+    pub fn forget_subjects(&self) -> NextStep {
+        let (id, account) = (self.id, self.stream.account.clone());
+        let subjects = self.subjects.clone();
+        let mut left = subjects.len();
+        Box::new(move |shard, _, _| {
+            let (end, key) = (left, GlobalStreamId::new(shard.shard, id));
+            left = left.saturating_sub(MAX_SUBSCRIBED_PER_TURN);
+            let gone = subjects.get(left..end).unwrap_or_default();
+            work_counter::count(gone.len());
+            shard.catalog.assignments().forget_subjects(&account, key, gone);
+            if left == 0 { Progress::Done(()) } else { Progress::More }
+        })
     }
 }
 
@@ -63,149 +222,22 @@ struct SubjectChanges {
 }
 
 impl SubjectChanges {
-    fn between(before: &Arc<[String]>, after: &Arc<[String]>) -> SubjectChanges {
+    fn add(&mut self, before: &Arc<[String]>, after: &Arc<[String]>) {
         if Arc::ptr_eq(before, after) {
-            return SubjectChanges::default();
+            return;
         }
         let (had, has): (HashSet<&String>, HashSet<&String>) =
             (before.iter().collect(), after.iter().filter(|_| !before.is_empty()).collect());
-        SubjectChanges {
-            // Drop the newest first, so that each is found at once.
-            dropped: before.iter().rev().filter(|s| !has.contains(s)).cloned().collect(),
-            added: after.iter().filter(|s| !had.contains(s)).cloned().collect(),
-        }
-    }
-
-    fn extend(&mut self, later: SubjectChanges) {
-        self.dropped.extend(later.dropped);
-        self.added.extend(later.added);
+        // Drop the newest first, so that each is found at once.
+        self.dropped.extend(before.iter().rev().filter(|s| !has.contains(s)).cloned());
+        self.added.extend(after.iter().filter(|s| !had.contains(s)).cloned());
     }
 }
 
-impl StreamEntry {
-    /// Makes the stream's subscriptions match its configuration. Many changes take several turns, and messages and
-    /// requests for the stream wait until then.
-    pub(crate) fn update_subscriptions(&mut self, cx: &mut ShardContext<'_>) {
-        let config = self.stream.config();
-        // In a cluster, rate limits follow the assignments, which every server has.
-        if cx.settings.clustered.is_none() {
-            cx.out.limit_rate(&self.account, &self.name, Some(config));
-        }
-        // A sealed stream subscribes too, so that publishers get an error.
-        let wanted = if self.stream.leads() { config.subjects.clone() } else { [].into() };
-        self.subscriptions.set_subjects(wanted);
-        self.update_direct_subscriptions(cx);
-        if !self.change_subjects(cx) {
-            cx.backlog.open(&mut self.store_queue);
-            cx.ready.push(Runnable::Stream(self.id));
-        }
-    }
-
-    /// Applies a bounded number of subscription changes. Returns whether all are done.
-    pub(crate) fn change_subjects(&mut self, cx: &mut ShardContext<'_>) -> bool {
-        let Some(changes) = &mut self.subscriptions.changes else { return true };
-        let (owner, target) = (&self.account, Target::Publish(self.id));
-        let key = GlobalStreamId::new(cx.shard, self.id);
-        for _ in 0..MAX_SUBSCRIBED_PER_TURN {
-            work_counter::count(STEPS_OF_A_SUBSCRIPTION);
-            if let Some(subject) = changes.dropped.pop_front() {
-                cx.out.unsubscribe(owner, &subject, target);
-                cx.catalog.assignments().forget_subjects(owner, key, &[subject]);
-            } else if let Some(subject) = changes.added.pop_front() {
-                cx.out.subscribe(owner, self.id.client(), &subject, None, target);
-                cx.catalog.assignments().index_subject(owner, key, &subject);
-            } else {
-                cx.catalog.assignments().mark_indexed(
-                    owner,
-                    &self.name,
-                    &self.subscriptions.subjects,
-                );
-                self.subscriptions.changes = None;
-                if !self.responses.is_empty() {
-                    // These replies waited for the subscriptions.
-                    self.mark_dirty(cx);
-                }
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Subscribes to direct gets as the configuration says. A replica answers them only while it is current.
-    pub(crate) fn update_direct_subscriptions(&mut self, cx: &mut ShardContext<'_>) {
-        let config = self.stream.config();
-        let is_current = self.stream.replica_status().is_current;
-        let mut direct = Vec::new();
-        if config.allow_direct && is_current {
-            direct = direct_subjects(&self.name, self.id);
-        }
-        // The leader of a mirror waits until it has caught up with the origin.
-        let is_follower = is_current && !self.stream.leads() && config.mirror_direct;
-        if let Some(mirror) = config.mirror.as_ref().filter(|m| m.external.is_none() && is_follower)
-        {
-            direct.extend(direct_subjects(&mirror.name, self.id));
-        }
-        for (subject, target) in &self.subscriptions.direct {
-            if !direct.iter().any(|(wanted, _)| wanted == subject) {
-                cx.out.unsubscribe(&self.account, subject, *target);
-            }
-        }
-        for (subject, target) in &direct {
-            if !self.subscriptions.direct.iter().any(|(present, _)| present == subject) {
-                let queue = Some(DIRECT_QUEUE);
-                cx.out.subscribe(&self.account, self.id.client(), subject, queue, *target);
-            }
-        }
-        self.subscriptions.direct = direct;
-    }
-
-    /// Lets a mirror that has caught up answer direct gets for its origin too.
-    pub(crate) fn serve_origin_gets(&mut self, cx: &mut ShardContext<'_>) {
-        let config = self.stream.config();
-        let Some(mirror) = config.mirror.as_ref().filter(|m| m.external.is_none()) else { return };
-        if !config.mirror_direct {
-            return;
-        }
-        for (subject, target) in direct_subjects(&mirror.name, self.id) {
-            if !self.subscriptions.direct.iter().any(|(present, _)| *present == subject) {
-                let queue = Some(DIRECT_QUEUE);
-                cx.out.subscribe(&self.account, self.id.client(), &subject, queue, target);
-                self.subscriptions.direct.push((subject, target));
-            }
-        }
-    }
-
-    /// Ends the subscriptions of the stream and its consumers.
-    pub(crate) fn unsubscribe_all(&self, cx: &mut ShardContext<'_>) {
-        if cx.settings.clustered.is_none() {
-            cx.out.limit_rate(&self.account, &self.name, None);
-        }
-        self.consumers
-            .ids()
-            .for_each(|id| super::consumers::unsubscribe(id, &self.account, cx.out));
-        for source in &self.subscriptions.sources {
-            cx.out.unsubscribe_all(Target::Source(self.id, *source));
-        }
-        for target in [Target::Publish, Target::DirectGet, Target::DirectGetLast, Target::StreamAck]
-        {
-            cx.out.unsubscribe_all(target(self.id));
-        }
-    }
-
-    /// The steps that remove the subjects of a deleted stream from the catalog's index.
-    pub(crate) fn forget_subjects(&self) -> NextStep {
-        let (id, account) = (self.id, self.account.clone());
-        let subjects = self.subscriptions.subjects.clone();
-        let mut left = subjects.len();
-        Box::new(move |shard, _, _| {
-            let (end, key) = (left, GlobalStreamId::new(shard.shard, id));
-            left = left.saturating_sub(MAX_SUBSCRIBED_PER_TURN);
-            let gone = subjects.get(left..end).unwrap_or_default();
-            work_counter::count(gone.len());
-            shard.catalog.assignments().forget_subjects(&account, key, gone);
-            if left == 0 { Progress::Done(()) } else { Progress::More }
-        })
-    }
+/// The stream whose direct gets a mirror serves too.
+fn origin_of(config: &StreamConfig) -> Option<&str> {
+    let mirror = config.mirror.as_ref()?;
+    (config.mirror_direct && mirror.external.is_none()).then_some(&mirror.name)
 }
 
 /// The subjects for direct gets from a stream of that name.
@@ -223,7 +255,8 @@ mod tests {
     #[test]
     fn only_the_difference_of_the_subjects_changes() {
         let subjects = |all: &str| all.split(' ').map(str::to_owned).collect();
-        let mut subscriptions = Subscriptions { subjects: subjects("a b c"), ..Default::default() };
+        let mut subscriptions = Subscriptions::new(StreamId::new(1), StreamKey::new("A", "S"));
+        subscriptions.subjects = subjects("a b c");
         subscriptions.set_subjects(subjects("b d"));
         let changes = subscriptions.changes.expect("changes");
         assert_eq!(changes.dropped, ["c", "a"]);

@@ -22,7 +22,6 @@ use crate::shard::recovery::files::Opened;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
-use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{
     ClientId, Host, Incoming, Level, Outgoing, RestoreId, Shard, ShardContext, StreamEntry,
@@ -475,7 +474,7 @@ impl Shard {
         let new = NewStream { account, config: config.clone(), created, is_replica: false };
         let id = self.add_stream(new, (store, ids), now, out, |entry, cx| {
             entry.stream.advise(Action::Create, now);
-            entry.suspend(Phase::Starting, cx);
+            entry.suspend(cx);
         });
         let mut opened = Opened::consumers(account, &config, consumers_in_memory);
         let mut consumers = consumers.into_iter();

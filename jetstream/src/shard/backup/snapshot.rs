@@ -23,7 +23,6 @@ use crate::shard::catalog::AccountCounters;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{Progress, Runnable, steps};
-use crate::shard::scheduler::store_queue;
 use crate::shard::timers::Asset;
 use crate::shard::{
     Delivery, Host, Level, Outgoing, Shard, ShardContext, SnapshotId, StreamEntry, StreamId,
@@ -447,13 +446,6 @@ impl TarEntry {
     }
 }
 
-impl StreamEntry {
-    /// Sets the consumers that the next backups of a stream take from other servers.
-    pub fn set_remote_consumers(&mut self, consumers: Vec<ConsumerBackup>) {
-        self.remote_consumers = consumers;
-    }
-}
-
 impl ShardContext<'_> {
     /// Says whether the cluster has servers before 2.15. A restore may be placed on one of them, so backups are
     /// written in the tar format then, which every version reads.
@@ -538,7 +530,7 @@ pub(crate) fn start(
     }
     let mut left = entry.consumers.ids().collect::<Vec<_>>().into_iter();
     let mut captured = Some(captured);
-    entry.suspend(store_queue::Phase::Starting, cx);
+    entry.suspend(cx);
     let step = move |shard: &mut Shard, _, _: &mut dyn Host| {
         let ids = left.by_ref().take(MAX_CAPTURED_PER_TURN);
         if let Some(captured) = &mut captured {
@@ -548,7 +540,7 @@ pub(crate) fn start(
     };
     let (id, pending) = (entry.id, PendingRequest::new(request));
     cx.ready.push(Runnable::Step(steps(step, move |shard, captured, now, out| {
-        shard.with_stream(id, now, out, StreamEntry::resume);
+        shard.with_stream(id, now, out, |it, cx| it.queue.resume(cx.ready));
         let (entry, mut cx) = shard.split(Some(id), now, out);
         pending.resume(entry, &mut cx, |entry, request, cx| {
             take_archive(entry, request, requested, (allowance, captured), cx)
@@ -567,7 +559,7 @@ fn take_archive(
 ) -> Served {
     let now = cx.now;
     if !requested.no_consumers {
-        consumers.add_remote(&entry.remote_consumers);
+        consumers.add_remote(entry.consumers.remote());
     }
     let (config, created) = (entry.stream.config().clone(), entry.stream.created());
     let dir = paths::snapshots(&cx.settings.store_dir, request.account)

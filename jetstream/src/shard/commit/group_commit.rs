@@ -186,9 +186,8 @@ impl StreamEntry {
 
     /// Handles a finished sync or write, or records it until its stream is no longer busy.
     pub(crate) fn end_flush(&mut self, flush: AssetId, cx: &mut ShardContext<'_>) {
-        match self.busy_queue() {
-            Some(queue) => queue.record_flush(flush),
-            None => self.apply_flush(flush, cx),
+        if !self.queue.defer_flush(flush) {
+            self.apply_flush(flush, cx);
         }
     }
 
@@ -245,7 +244,7 @@ impl StreamEntry {
 
     /// Wakes the consumers that waited for more of a stream to become deliverable.
     pub(crate) fn wake_waiting(&mut self, cx: &mut ShardContext<'_>) {
-        cx.ready.wake(&mut self.parked);
+        self.queue.wake(cx.ready);
     }
 
     /// Starts writing a consumer's state, if that is due.

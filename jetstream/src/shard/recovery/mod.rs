@@ -7,19 +7,15 @@ pub(crate) mod paths;
 
 use super::assets::offline::{OfflineStream, StoredConsumer};
 use super::scheduler::run_queue::MAX_CONSUMERS_PER_TURN;
-use super::scheduler::store_queue::Phase;
 use super::{Host, Level, Shard, StreamEntry};
-use crate::disk::remove_dir_if_exists;
 use crate::shard::assets::create::NewStream;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::{ShardContext, StreamId};
-use crate::store::error::StoreError;
-use crate::stream::context::StagingArea;
 use crate::text;
 use crate::util::time::Timestamp;
-use files::{FoundStream, Opened, open_consumer, repaired};
+use files::{FoundStream, Opened, repaired};
 use open::{OpenedAccount, OpeningClaim};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Streams whose files are opened together, before the engine takes them over.
 const OPENED_TOGETHER: usize = 256;
@@ -66,7 +62,8 @@ impl Starting {
             return false;
         }
         entry.begin_stream(cx);
-        entry.finish_batches(&self.path, cx);
+        FileStaging::new(cx.files, &entry.account, &self.path, cx.now)
+            .recover(&mut entry.stream, cx.out);
         entry.pump_stream(cx);
         let (messages, label) = (text::comma(self.messages.cast_signed()), entry.label());
         cx.out.log(Level::Info, &format!("  Restored {messages} messages for stream {label}"));
@@ -212,76 +209,11 @@ impl Shard {
         let (messages, ids) = (store.fast_state().messages, opened.take_ids(account, &config.name));
         let new =
             NewStream { account, config, created: meta.created.to_timestamp(), is_replica: false };
-        let id =
-            self.add_stream(new, (store, ids), now, out, |it, cx| it.suspend(Phase::Starting, cx));
+        let id = self.add_stream(new, (store, ids), now, out, |it, cx| it.suspend(cx));
         if !consumers.is_empty() {
             let count = consumers.len();
             out.log(Level::Info, &format!("  Recovering {count} consumers for stream - {label}"));
         }
         Ok(Some(Starting { id, path, consumers: consumers.into_iter(), messages }))
-    }
-}
-
-impl StreamEntry {
-    /// Completes the atomic batch that a stream was committing when the server stopped, and drops other ones.
-    pub(super) fn finish_batches(&mut self, dir: &Path, cx: &mut ShardContext<'_>) {
-        let batches = paths::batches(dir);
-        // A stage that could not be read to its end is kept: the next start may succeed.
-        if self.finish_batch(&batches, cx)
-            && let Err(error) = remove_dir_if_exists(cx.files.disk().as_ref(), &batches)
-        {
-            cx.out.log(Level::Warn, &format!("Could not remove {}: {error}", batches.display()));
-        }
-    }
-
-    /// Starts a stream once its consumers are recovered.
-    pub fn begin_stream(&mut self, cx: &mut ShardContext<'_>) {
-        self.release_opened(cx);
-        self.resume(cx);
-        self.stream.start(cx.now);
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
-    }
-
-    /// Stores the rest of a batch that was partly stored when the server stopped. Returns whether the staged data can
-    /// be removed.
-    fn finish_batch(&mut self, batches: &Path, cx: &mut ShardContext<'_>) -> bool {
-        let Some((hash, stored)) = self.stream.unfinished_batch() else { return true };
-        let label = self.label();
-        let finished = FileStaging::new(cx.files, &self.account, batches.to_owned(), cx.now)
-            .open(&hash)
-            .and_then(|mut stage| self.stream.recover_batch(&mut *stage, stored, cx.now));
-        if let Err(error) = finished {
-            let text = format!("  Error recovering a batch of stream {label}: {error}");
-            cx.out.log(Level::Warn, &text);
-            return false;
-        }
-        true
-    }
-
-    pub(super) fn recover_consumer(
-        &mut self,
-        found: StoredConsumer,
-        opened: &mut Opened,
-        cx: &mut ShardContext<'_>,
-    ) -> Result<(), String> {
-        let StoredConsumer { name, meta, .. } = found;
-        // The reference writes no time for some that have no name of their own.
-        let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
-        let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
-        let storage = self.stream.config().storage;
-        let open =
-            || open_consumer(&self.consumer_directory(cx), storage, &name, created, meta.config);
-        let own = own.map_or_else(open, Ok);
-        let restored = own.and_then(|own| self.restore_consumer(&name, own, created, cx));
-        let Err(error) = restored else { return Ok(()) };
-        let text = format!("    Error restoring consumer '{name}' state: {error}");
-        // Its delivery state is unknown, so remove it: its client must create it again.
-        if matches!(error, StoreError::CorruptState) {
-            let path = cx.files.stream_dir(&self.account, &self.name);
-            remove_dir_if_exists(cx.files.disk().as_ref(), &paths::consumers(&path).join(&name))
-                .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
-        }
-        Err(text)
     }
 }

@@ -8,7 +8,7 @@
 //! It must change no account in between.
 //!
 //! In a cluster, streams are opened one by one as they are assigned: see
-//! [`Shard::open_ahead`](crate::shard::Shard::open_ahead).
+//! [`Shard::host_stream`](crate::shard::Shard::host_stream).
 
 use super::files::{Files, FoundStream, Opened};
 use super::paths;
@@ -161,7 +161,7 @@ impl Openings {
         self.created.get(key)
     }
 
-    /// Whether [`Shard::open_ahead`](crate::shard::Shard::open_ahead) is creating a stream that is
+    /// Whether [`Shard::host_stream`](crate::shard::Shard::host_stream) is creating a stream that is
     /// not hosted yet.
     pub fn is_created_ahead(&self, account: &str, stream: &str) -> bool {
         self.created(&StreamKey::new(account, stream)).is_some()

@@ -2,26 +2,26 @@
 //!
 //! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
 
-use crate::config::{AckPolicy, ConsumerConfig, StorageType};
+use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
-use crate::consumer::{AlwaysInterested, Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
-use crate::shard::assets::consumers::unsubscribe;
+use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
+use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::retention::Release;
 use crate::shard::commit::pending_replies::PendingReply;
-use crate::shard::recovery::files::open_consumer;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::store_jobs::{Cost, Moment};
 use crate::shard::{
-    ConsumerEntry, ConsumerId, GroupId, Handover, Host, JobId, Level, Outgoing, ShardContext,
-    ShardEvent, StreamEntry,
+    AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, Outgoing,
+    ShardContext, ShardEvent, StreamEntry,
 };
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult};
 use crate::types::StreamSequence;
-use crate::util::time::{DateTime, Timestamp};
+use crate::util::time::Timestamp;
 use bytes::Bytes;
 use std::collections::VecDeque;
+use std::task::Poll;
 
 /// Uncommitted proposals at which a consumer stops delivering.
 const MAX_UNCOMMITTED: u64 = 16_384;
@@ -44,6 +44,11 @@ impl DecodedState {
     /// Decodes a snapshot. An error shows when it is restored.
     pub fn of(encoded: &[u8]) -> DecodedState {
         DecodedState { state: codec::decode(encoded), written: codec::encoded_at(encoded) }
+    }
+
+    /// Whether a job should decode that snapshot.
+    pub fn is_large(encoded: &[u8]) -> bool {
+        encoded.len() > LARGE_STATE * ENTRY_BYTES
     }
 }
 
@@ -170,6 +175,13 @@ impl ConsumerEntry {
         // An empty state would be mistaken for one that starts at the first message.
         ready.or_else(|| Some(codec::encode(self.consumer.committed_state()?, now).into()))
     }
+
+    /// The work of [`ConsumerEntry::encode_state`], if the state is so large that a job should do it.
+    pub fn slow_encoding(&self, now: Timestamp) -> Option<impl FnOnce() -> Vec<u8> + Send + use<>> {
+        let state =
+            self.consumer.committed_state().filter(|it| it.entries() > LARGE_STATE)?.clone();
+        Some(move || codec::encode(&state, now))
+    }
 }
 
 impl StreamEntry {
@@ -192,9 +204,8 @@ impl StreamEntry {
         }
         let is_new = leads && entry.consumer.committed_state().is_none();
         if is_new && !Consumer::starts_quickly(entry.consumer.config(), self.stream.store()) {
-            entry.handover = Handover::Elected;
-            self.unstarted.push_back(id);
-            self.lag(cx);
+            self.consumers.push_elected(id);
+            self.queue.lag(cx.backlog, cx.ready);
             return Ok(());
         }
         let start = self.successor_of(id, leads, cx)?;
@@ -205,37 +216,23 @@ impl StreamEntry {
 
     /// Starts a task for the next elected consumer of a stream that must search for its start. Returns whether it did.
     pub(crate) fn spawn_start(&mut self, cx: &mut ShardContext<'_>) -> bool {
-        let is_elected = |entry: &StreamEntry, id: ConsumerId| {
-            let entry = entry.consumers.get(id);
-            entry.is_some_and(|it| it.handover == Handover::Elected && !it.consumer.is_closed())
-        };
-        while let Some(id) = self.unstarted.pop_front() {
-            if !is_elected(self, id) {
-                continue;
+        let Some(id) = self.consumers.pop_elected() else { return false };
+        let start = self.successor_of(id, true, cx);
+        let search = move |store: &mut dyn Store| start?(store);
+        let moment = Moment::AfterFirstRound;
+        self.spawn_to_catch_up(Cost::Grows, moment, search, cx, move |entry, made, cx| {
+            let led = match made {
+                _ if !entry.consumers.is_elected(id) => Ok(()),
+                // Another leader has chosen the start meanwhile.
+                _ if entry.consumers.get(id).is_some_and(ConsumerEntry::has_start) => {
+                    entry.lead_consumer(id, true, cx)
+                }
+                made => made.map(|consumer| entry.replace_consumer(id, consumer, cx)),
+            };
+            if let Err(error) = led {
+                cx.for_cluster.push(ShardEvent::NotLed(id, error));
             }
-            let start = self.successor_of(id, true, cx);
-            let search = move |store: &mut dyn Store| start?(store);
-            return self.spawn_to_catch_up(
-                Cost::Grows,
-                Moment::AfterFirstRound,
-                search,
-                cx,
-                move |entry, made, cx| {
-                    let led = match made {
-                        _ if !is_elected(entry, id) => Ok(()),
-                        // Another leader has chosen the start meanwhile.
-                        _ if entry.consumers.get(id).is_some_and(ConsumerEntry::has_start) => {
-                            entry.lead_consumer(id, true, cx)
-                        }
-                        made => made.map(|consumer| entry.replace_consumer(id, consumer, cx)),
-                    };
-                    if let Err(error) = led {
-                        cx.for_cluster.push(ShardEvent::NotLed(id, error));
-                    }
-                },
-            );
-        }
-        false
+        })
     }
 
     /// Returns the function that creates a replica anew, as leader or follower, from its committed state.
@@ -245,19 +242,17 @@ impl StreamEntry {
         leads: bool,
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(&mut dyn Store) -> StoreResult<Consumer> + Send + use<>> {
-        let entry = self.consumers.get_mut(id).ok_or(StoreError::Closed)?;
-        let state = entry.consumer.committed_state().cloned();
-        let encoded = entry.consumer.replace_encoded(None);
-        let name = entry.consumer.name().to_owned();
-        let (config, created) = (entry.consumer.config().clone(), entry.consumer.created());
-        let mut store = ConsumerStore::in_memory(&name, config)?;
-        let mut found = self.new_consumer(&name, created, cx).ok_or(StoreError::Closed)?;
-        (found.recovering, found.asleep) = (state.is_some(), !leads);
+        let former = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
+        let (state, encoded) = (former.committed_state().cloned(), former.replace_encoded(None));
+        let mut store = ConsumerStore::in_memory(former.name(), former.config().clone())?;
+        let same = (former.name(), former.created());
+        let mut builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?;
+        (builder.recovering, builder.asleep) = (state.is_some(), !leads);
         if let Some(state) = state.clone().filter(|_| leads) {
             store.force_update(state, cx.now)?;
         }
         Ok(move |messages: &mut dyn Store| {
-            let mut consumer = found.start(messages, store, &AlwaysInterested)?;
+            let mut consumer = builder.build(messages, store, None)?;
             consumer.replicate(state, !leads)?;
             consumer.replace_encoded(encoded);
             Ok(consumer)
@@ -288,25 +283,9 @@ impl StreamEntry {
             {
                 unsent.first_info = first_info.map(Box::new);
             }
-            self.subscribe_consumer(id, cx);
-            self.watch_delivery(id, cx);
-        } else {
-            unsubscribe(id, &self.account, cx.out);
         }
+        self.connect_consumer(id, cx);
         self.pump_consumer(id, cx);
-    }
-
-    /// Calls [`Consumer::set_moved`] for the consumer of that name, or for all of a stream.
-    pub fn set_moved(&mut self, consumer: Option<&str>) {
-        let ids: Vec<_> = match consumer {
-            Some(name) => self.consumers.id_of(name).into_iter().collect(),
-            None => self.consumers.ids().collect(),
-        };
-        for id in ids {
-            if let Some(entry) = self.consumers.get_mut(id) {
-                entry.consumer.set_moved();
-            }
-        }
     }
 
     /// Tells the clients of pull requests that a former leader held to ask again.
@@ -317,49 +296,37 @@ impl StreamEntry {
         }
     }
 
-    /// The name, creation time and configuration of a stream's consumers, except those of mirrors and sources.
-    pub fn running_consumers(&self) -> Vec<(String, DateTime, ConsumerConfig)> {
-        let public = self.consumers.public();
-        public
-            .map(|found| (found.name().to_owned(), found.created(), found.config().clone()))
-            .collect()
-    }
-
     /// Writes a replica's configuration to its directory, if its stream has interest or work-queue retention. This
     /// server reads the configuration from the meta group. But a reference server that takes over the directory reads
     /// it there before it hears from that group, and would empty an interest stream that seems to have no consumers.
     pub(crate) fn store_replica_config(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        if !self.stream.removes_acknowledged() || self.stream.config().storage != StorageType::File
+        if !self.stream.removes_acknowledged()
+            || self.stream.config().storage != StorageType::File
+            || !self.consumers.get(id).is_some_and(|entry| entry.consumer.is_replica())
         {
             return;
         }
-        let directory = self.consumer_directory(cx);
-        let Some(entry) = self.consumers.get(id) else { return };
-        let (consumer, config) = (&entry.consumer, entry.consumer.config());
-        let files = open_consumer(
-            &directory,
-            StorageType::File,
-            consumer.name(),
-            consumer.created(),
-            config.clone(),
-        );
-        let write = files.and_then(|mut files| {
-            files.update_config(config.clone())?;
-            Ok(files.start_stop(cx.now))
-        });
-        match write {
-            Ok(write) => {
-                // No reply waits for this write.
-                if let Some(write) = write {
-                    self.saving.record_write(id, &write);
-                    cx.jobs.spawn(JobClass::Sync, "", move || drop(write.run()), |_, (), _, _| {});
-                }
+        let Some(files) = self.files_of(id, cx) else { return };
+        match files.open_updated().map(|mut store| store.start_stop(cx.now)) {
+            Ok(None) => {}
+            // No reply waits for this write.
+            Ok(Some(write)) => {
+                self.saving.record_write(id, &write);
+                cx.jobs.spawn(JobClass::Sync, "", move || drop(write.run()), |_, (), _, _| {});
             }
-            Err(error) => cx.out.log(
-                Level::Warn,
-                &format!("Could not write consumer '{}': {error}", consumer.name()),
-            ),
+            Err(error) => {
+                cx.out.log(
+                    Level::Warn,
+                    &format!("Could not write consumer '{}': {error}", files.name),
+                );
+            }
         }
+    }
+
+    fn files_of(&mut self, id: ConsumerId, cx: &ShardContext<'_>) -> Option<ConsumerFiles> {
+        let consumer = &self.consumers.get(id)?.consumer;
+        let (name, config) = (consumer.name().to_owned(), consumer.config().clone());
+        Some(self.consumer_files((&name, consumer.created()), config, cx))
     }
 
     /// Applies the operations of a committed entry to a consumer.
@@ -392,7 +359,9 @@ impl StreamEntry {
             for (first, last) in runs.by_ref().take(ops.len()) {
                 self.release_acked(first, last, cx);
             }
-            runs.for_each(|(first, last)| self.release_later(Release::acked(first, last), cx));
+            for (first, last) in runs {
+                self.queue.push_release(Release::acked(first, last), cx.backlog, cx.ready);
+            }
         }
         self.pump_consumer(id, cx);
     }
@@ -402,40 +371,6 @@ impl StreamEntry {
         let Some(entry) = self.consumers.get(id) else { return };
         let delivered = entry.consumer.committed_state().map(|state| state.delivered.stream);
         self.stream.request_review(StreamSequence::ZERO, delivered.unwrap_or_default());
-    }
-
-    /// Starts a task that does what [`ConsumerEntry::encode_state`] does, if the state is large. Returns whether it did;
-    /// [`ShardEvent::Encoded`] then follows with `mark`.
-    pub fn spawn_state_encoding(
-        &mut self,
-        id: ConsumerId,
-        mark: GroupId,
-        cx: &mut ShardContext<'_>,
-    ) -> bool {
-        let state = self.consumers.get(id).and_then(|entry| entry.consumer.committed_state());
-        let state = state.filter(|state| state.entries() > LARGE_STATE).cloned();
-        let (Some(state), now) = (state, cx.now) else { return false };
-        cx.spawn_encode(self.account.clone(), mark, move || codec::encode(&state, now));
-        true
-    }
-
-    /// Starts a task that decodes a consumer's snapshot, if that is large. Returns whether it did;
-    /// [`ShardEvent::Decoded`] then follows with `mark`.
-    pub fn spawn_state_decoding(
-        &self,
-        mark: JobId,
-        encoded: &Bytes,
-        cx: &mut ShardContext<'_>,
-    ) -> bool {
-        if encoded.len() <= LARGE_STATE * ENTRY_BYTES {
-            return false;
-        }
-        let encoded = encoded.clone();
-        let decode = move || DecodedState::of(&encoded);
-        cx.jobs.spawn(JobClass::Long, &self.account, decode, move |shard, decoded, _, _| {
-            shard.for_cluster.push(ShardEvent::Decoded(mark, decoded));
-        });
-        true
     }
 
     /// Restores a consumer's state from a snapshot.
@@ -472,9 +407,120 @@ impl StreamEntry {
             && pending.map(|(last, _)| *last) > Some(self.stream.last_sequence())
     }
 
-    /// The account, the stream and the name of a consumer.
-    pub fn place_of_consumer(&self, id: ConsumerId) -> Option<(String, String, String)> {
-        let name = self.consumers.get(id)?.consumer.name().to_owned();
-        Some((self.account.clone(), self.name.clone(), name))
+    /// Starts a task that writes the state of a replica to the consumer's own files, and then runs
+    /// `after_write`; [`ShardEvent::Saved`] follows with `mark`. False while enough such tasks run.
+    pub fn save_consumer(
+        &mut self,
+        id: ConsumerId,
+        mark: GroupId,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+        cx: &mut ShardContext<'_>,
+    ) -> bool {
+        self.saving.has_room_for(id)
+            && self.spawn_save(id, None, after_write, cx, move |_, saved, cx| {
+                cx.for_cluster.push(ShardEvent::Saved(mark, saved.is_ok()));
+            })
+    }
+
+    /// Starts the job of [`StateWrites::begin`](super::consumer_state::StateWrites::begin). False if the consumer is gone.
+    fn spawn_save(
+        &mut self,
+        id: ConsumerId,
+        former: Option<Consumer>,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+        cx: &mut ShardContext<'_>,
+        done: impl FnOnce(Option<&mut StreamEntry>, StoreResult<ConsumerStore>, &mut ShardContext<'_>)
+        + Send
+        + 'static,
+    ) -> bool {
+        let Some((files, entry)) = self.files_of(id, cx).zip(self.consumers.get_mut(id)) else {
+            return false;
+        };
+        let (class, save) =
+            self.saving.begin((id, &mut entry.consumer), files, former, after_write, cx.now);
+        let job = Job::for_stream(self.id, class, save, move |mut entry, saved, cx| {
+            entry.iter_mut().for_each(|entry| entry.saving.end(id));
+            done(entry, saved, cx);
+        });
+        cx.jobs.push(&self.account, job);
+        true
+    }
+
+    /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
+    pub fn is_saving(&self, id: AssetId) -> bool {
+        self.saving.is_saving(id)
+    }
+
+    /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated consumer. It keeps its
+    /// state; clients with pull requests are told to ask again. A job writes the state to the files, and then runs
+    /// `after_write`. [`ShardEvent::Ready`] then follows, and the assignment must be carried out again.
+    ///
+    /// # Errors
+    /// When its files cannot be read or written.
+    pub fn convert_consumer(
+        &mut self,
+        id: ConsumerId,
+        is_replica: bool,
+        after_write: impl FnOnce() -> StoreResult<()> + Send + 'static,
+        cx: &mut ShardContext<'_>,
+    ) -> Poll<StoreResult<()>> {
+        if self.consumers.get(id).is_some_and(|entry| entry.unsent.is_some()) {
+            self.lead_consumer(id, false, cx)?;
+        }
+        let entry = self.consumers.get_mut(id).ok_or(StoreError::Closed)?;
+        let is_asleep = entry.consumer.is_asleep();
+        if let Some(store) = self.saving.take_result(id).transpose()? {
+            entry.handover = Handover::None;
+            if is_replica {
+                cx.jobs.spawn_free(&self.account, store);
+            } else {
+                let former = self.restart_consumer(id, store, false, cx)?;
+                cx.jobs.spawn_free(&self.account, former);
+            }
+            return Poll::Ready(Ok(()));
+        }
+        if is_asleep == is_replica && entry.handover != Handover::Unsaved {
+            return Poll::Ready(Ok(()));
+        }
+        let responses = std::mem::take(&mut entry.responses);
+        let mut former = None;
+        if !is_asleep {
+            let consumer = &entry.consumer;
+            let store = ConsumerStore::in_memory(consumer.name(), consumer.config().clone())?;
+            entry.handover = Handover::Unsaved;
+            former = Some(self.restart_consumer(id, store, true, cx)?);
+        }
+        self.spawn_save(id, former, after_write, cx, move |entry, saved, cx| {
+            let failed = saved.as_ref().err().map(ToString::to_string);
+            let Some(entry) = entry else {
+                return responses.into_iter().for_each(|it| it.send(failed.as_deref(), cx.out));
+            };
+            entry.release(responses, failed.as_deref(), cx);
+            entry.saving.keep_result(id, saved);
+            cx.for_cluster.push(ShardEvent::Ready(entry.key()));
+        });
+        Poll::Pending
+    }
+
+    /// Replaces a consumer with one on `store`, and returns the former. A replica takes over the former's state.
+    fn restart_consumer(
+        &mut self,
+        id: ConsumerId,
+        store: ConsumerStore,
+        is_replica: bool,
+        cx: &mut ShardContext<'_>,
+    ) -> StoreResult<Consumer> {
+        let current = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
+        let state = is_replica.then(|| current.store().state().cloned()).transpose()?;
+        let same = (current.name(), current.created());
+        let mut builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?;
+        (builder.recovering, builder.asleep) = (store.has_state(), is_replica);
+        let former = std::mem::replace(current, builder.build(self.stream.store(), store, state)?);
+        self.connect_consumer(id, cx);
+        if is_replica {
+            self.end_requests(&former.waiting_requests(), cx);
+        }
+        self.pump_consumer(id, cx);
+        Ok(former)
     }
 }

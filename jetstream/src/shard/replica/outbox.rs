@@ -1,9 +1,15 @@
 //! What a shard has for the cluster layer around it.
 
+use crate::api::error::ApiError;
 use crate::shard::{AssetId, ConsumerId, DecodedState, GroupId, JobId, StreamId, StreamKey};
 use crate::store::Scrubbed;
 use crate::store::error::{StoreError, StoreResult};
+use crate::stream::NotApplied;
 use std::collections::{BTreeSet, VecDeque};
+
+/// How many messages a committed deletion or purge has removed, or the error for its client; or why
+/// the entry must be applied again.
+pub type Removed = Result<Result<u64, ApiError>, NotApplied>;
 
 /// The result of a job that the cluster has asked for, or a request to the cluster.
 pub enum ShardEvent {
@@ -16,17 +22,23 @@ pub enum ShardEvent {
     Scrubbed(StoreResult<Option<Scrubbed>>),
     /// See [`ShardContext::spawn_encode`](crate::shard::ShardContext::spawn_encode).
     Encoded(GroupId, Vec<u8>),
-    /// See [`StreamEntry::spawn_state_decoding`](crate::shard::StreamEntry::spawn_state_decoding).
+    /// See [`ShardContext::spawn_decode`](crate::shard::ShardContext::spawn_decode).
     Decoded(JobId, DecodedState),
     /// The consumer with this id could not find its start: see
     /// [`StreamEntry::lead_consumer`](crate::shard::StreamEntry::lead_consumer).
     NotLed(ConsumerId, StoreError),
-    /// Whether the task of [`StreamEntry::save_consumer`](crate::shard::StreamEntry::save_consumer)
-    /// or [`StreamEntry::write_for_stream`](crate::shard::StreamEntry::write_for_stream) has
-    /// succeeded.
+    /// Whether a job has written what an asset needs before it loses this group's log.
     Saved(GroupId, bool),
     /// A task has ended that a change of the assignments of this account's stream waits for.
     Ready(StreamKey),
+    /// Such a task has failed, for the stream or for the consumer of that name.
+    Failed(StreamKey, Option<String>, ApiError),
+    /// A job has applied a committed deletion or purge.
+    Removed(StreamId, Removed),
+    /// A job has made a replica follow a snapshot.
+    Followed(StreamId, StoreResult<()>),
+    /// A job has put so many lost messages back.
+    Repaired(StreamId, StoreResult<u64>),
 }
 
 /// What the cluster has not taken yet.
@@ -36,13 +48,11 @@ pub enum ShardEvent {
 pub struct ClusterOutbox {
     events: VecDeque<ShardEvent>,
     proposers: BTreeSet<AssetId>,
-    /// Apart from `events`, because the cluster must see the end of a purge before the next entry.
-    purged: VecDeque<(StreamId, StoreResult<u64>)>,
 }
 
 impl ClusterOutbox {
     pub(crate) fn is_empty(&self) -> bool {
-        self.events.is_empty() && self.proposers.is_empty() && self.purged.is_empty()
+        self.events.is_empty() && self.proposers.is_empty()
     }
 
     pub(crate) fn push(&mut self, event: ShardEvent) {
@@ -61,16 +71,6 @@ impl ClusterOutbox {
     /// The streams and consumers that have new proposals since the last call.
     pub fn take_proposers(&mut self) -> BTreeSet<AssetId> {
         std::mem::take(&mut self.proposers)
-    }
-
-    pub(crate) fn add_purged(&mut self, id: StreamId, purged: StoreResult<u64>) {
-        self.purged.push_back((id, purged));
-    }
-
-    /// A stream whose [`StreamEntry::purge_committed`](crate::shard::StreamEntry::purge_committed)
-    /// has ended, and how many messages that removed.
-    pub fn take_purged(&mut self) -> Option<(StreamId, StoreResult<u64>)> {
-        self.purged.pop_front()
     }
 }
 

@@ -8,27 +8,20 @@
 
 use crate::api::error::ApiError;
 use crate::api::subjects::{Call, StreamCall};
-use crate::config::StorageType;
+use crate::config::{StorageType, StreamConfig};
+use crate::shard::assets::update::store_config;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::store_jobs::Cost;
-use crate::shard::{GroupId, ShardContext, ShardEvent, StreamEntry, StreamKey};
+use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::limits::Limits;
 use crate::store::{Access, PurgeRequest, Store};
 use crate::stream::{Demand, NotApplied, PurgedStore, Repairs, ReplicaStatus, Stream};
 use crate::types::StreamSequence;
+use crate::util::time::Timestamp;
 use bytes::Bytes;
-
-/// The result of a task that has changed a replica.
-pub(crate) enum Changed {
-    /// A committed removal was applied.
-    Message(StreamSequence, StoreResult<bool>),
-    /// The messages that a snapshot does not have were removed.
-    Absent(ReplicatedState, StoreResult<()>),
-    /// So many lost messages were put back.
-    Repaired(StoreResult<u64>),
-}
+use std::task::Poll;
 
 /// Removes the messages that a snapshot does not have.
 fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<()> {
@@ -43,9 +36,36 @@ fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreResult<
 }
 
 impl StreamEntry {
-    /// Tells the cluster that it can repeat the change of a stream's assignment, or of one of its consumers.
-    pub(crate) fn notify_ready(&mut self, cx: &mut ShardContext<'_>) {
-        cx.for_cluster.push(ShardEvent::Ready(StreamKey::new(&self.account, &self.name)));
+    /// Applies a committed configuration to a stream. The store of a replica that `stays_replicated`
+    /// keeps its [`Limits`] until its log changes them.
+    ///
+    /// A job does that for a stream that is large or in files, and reports an error with
+    /// [`ShardEvent::Failed`]. It has ended once the stream [`can_apply`](StreamEntry::can_apply).
+    ///
+    /// # Errors
+    /// When its store fails.
+    pub fn change_hosted_stream(
+        &mut self,
+        config: StreamConfig,
+        stays_replicated: bool,
+        cx: &mut ShardContext<'_>,
+    ) -> Poll<Result<(), ApiError>> {
+        let follows_log = stays_replicated && self.stream.is_replicated();
+        let has_limits = follows_log || Limits::of(&config) == self.stream.limits_in_force();
+        if *self.stream.config() == config && has_limits {
+            return Poll::Ready(Ok(()));
+        }
+        let update = store_config(&self.stream, config, follows_log, cx.now);
+        if !self.changes_slowly() || self.is_busy() {
+            let updated = update(self.stream.store());
+            return Poll::Ready(self.adopt_config(updated, cx));
+        }
+        self.spawn_on_store(self.cost_by_size(), update, cx, |entry, updated, cx| {
+            if let Err(error) = entry.adopt_config(updated, cx) {
+                cx.for_cluster.push(ShardEvent::Failed(entry.key(), None, error));
+            }
+        });
+        Poll::Pending
     }
 
     /// Starts or stops serving the publishers of a stream.
@@ -103,63 +123,31 @@ impl StreamEntry {
         };
         let replicate = move |entry: &mut StreamEntry, _, cx: &mut ShardContext<'_>| {
             let _ = entry.replicate_stream(cx);
-            entry.notify_ready(cx);
+            cx.for_cluster.push(ShardEvent::Ready(entry.key()));
         };
         must_sync(&self.stream)
             && self.spawn_on_store(Cost::Waits, |store| store.sync(), cx, replicate)
     }
 
-    /// Starts a task that syncs a stream in files and, if that succeeds, runs `then`. Returns whether it did;
-    /// [`ShardEvent::Ready`] then follows. The store keeps an error.
-    pub fn spawn_sync(
+    /// Starts a job that waits for the disk, and has the store to itself: the replica applies nothing
+    /// meanwhile. The event that it returns follows. False while the stream is busy.
+    pub fn spawn_job(
         &mut self,
-        then: impl FnOnce() + Send + 'static,
+        work: impl FnOnce(&mut dyn Store) -> Option<ShardEvent> + Send + 'static,
         cx: &mut ShardContext<'_>,
     ) -> bool {
-        let sync = move |store: &mut dyn Store| _ = store.sync().map(|_| then());
-        self.stream.config().storage == StorageType::File
-            && self.spawn_on_store(Cost::Waits, sync, cx, move |entry, (), cx| {
-                entry.notify_ready(cx);
-            })
+        self.spawn_on_store(Cost::Waits, work, cx, |_, event, cx| {
+            event.into_iter().for_each(|event| cx.for_cluster.push(event));
+        })
     }
 
-    /// Starts a task that writes to a stream's directory; [`ShardEvent::Saved`] follows with `mark` and its result. False
-    /// while the store is busy.
-    pub fn write_for_stream(
-        &mut self,
-        mark: GroupId,
-        write: impl FnOnce() -> bool + Send + 'static,
-        cx: &mut ShardContext<'_>,
-    ) -> bool {
-        self.spawn_on_store(
-            Cost::Waits,
-            |_| write(),
-            cx,
-            move |_, is_written, cx| {
-                cx.for_cluster.push(ShardEvent::Saved(mark, is_written));
-            },
-        )
-    }
-
-    /// Starts a task that repairs a replica; [`StreamEntry::take_repaired`] has the result once the
-    /// stream [`can_apply`](crate::shard::Shard::can_apply). Must be called only while it can.
-    pub fn spawn_repair(&mut self, repairs: Repairs, cx: &mut ShardContext<'_>) {
+    /// Starts a job that repairs a replica; [`ShardEvent::Repaired`] follows. False while the stream is busy.
+    pub fn spawn_repair(&mut self, repairs: Repairs, cx: &mut ShardContext<'_>) -> bool {
         let repair = move |store: &mut dyn Store| (repairs.apply_to(store), repairs);
-        self.spawn_on_store(self.cost_by_size(), repair, cx, move |entry, (result, repairs), _| {
+        self.spawn_on_store(self.cost_by_size(), repair, cx, |entry, (result, repairs), cx| {
             entry.stream.repaired(&repairs, &result);
-            entry.changed = Some(Box::new(Changed::Repaired(result)));
-        });
-    }
-
-    /// How many messages the task of [`StreamEntry::spawn_repair`] has put back.
-    ///
-    /// # Errors
-    /// Those of the store.
-    pub fn take_repaired(&mut self) -> StoreResult<u64> {
-        match self.changed.take().map(|done| *done) {
-            Some(Changed::Repaired(result)) => result,
-            _ => Ok(0),
-        }
+            cx.for_cluster.push(ShardEvent::Repaired(entry.id, result));
+        })
     }
 
     /// Makes a replica an unreplicated stream.
@@ -179,7 +167,7 @@ impl StreamEntry {
         let before = self.stream.replica_status();
         self.stream.set_replica_status(replica_status);
         if before.is_current != replica_status.is_current {
-            self.update_direct_subscriptions(cx);
+            self.subscriptions.update_direct(&self.stream, cx.out);
         }
         if replica_status.is_consistent && !before.is_consistent {
             self.wake_waiting(cx);
@@ -194,7 +182,7 @@ impl StreamEntry {
 
     /// Carries out the effects of the entries applied to a stream: acknowledgements, deliveries, proposals.
     pub fn end_applying(&mut self, cx: &mut ShardContext<'_>) {
-        if self.is_leased() {
+        if self.queue.is_leased() {
             return;
         }
         self.stream.end_applying(cx.now);
@@ -202,93 +190,78 @@ impl StreamEntry {
         self.wake_waiting(cx);
     }
 
-    /// Applies a committed removal, which overwrites the message if `erase` is set. Returns the
-    /// reply for the client that asked for it. A removal that waits for the disk is left to a task:
-    /// the result is then `None`, and the call must be repeated once the stream
-    /// [`can_apply`](crate::shard::Shard::can_apply).
-    ///
-    /// # Errors
-    /// When the store fails.
+    /// Runs `work` on a replica's store and then `finish` on the stream: at once, or in a job if it
+    /// `is_slow`. The job reports its result with `event`.
+    fn change_store<T: Send + 'static, R: 'static>(
+        &mut self,
+        is_slow: bool,
+        work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
+        finish: impl FnOnce(&mut Stream, T, Timestamp) -> R + Send + 'static,
+        event: fn(StreamId, R) -> ShardEvent,
+        cx: &mut ShardContext<'_>,
+    ) -> Poll<R> {
+        if !is_slow || self.is_busy() {
+            let changed = work(self.stream.store());
+            return Poll::Ready(finish(&mut self.stream, changed, cx.now));
+        }
+        self.spawn_on_store(self.cost_by_size(), work, cx, move |entry, changed, cx| {
+            cx.for_cluster.push(event(entry.id, finish(&mut entry.stream, changed, cx.now)));
+            entry.pump_stream(cx);
+        });
+        Poll::Pending
+    }
+
+    /// Applies a committed removal, which overwrites the message if `erase` is set. A job does one
+    /// that waits for the disk; [`ShardEvent::Removed`] then follows.
     pub fn remove_committed(
         &mut self,
         sequence: StreamSequence,
         erase: bool,
         cx: &mut ShardContext<'_>,
-    ) -> Result<Option<Result<(), ApiError>>, NotApplied> {
+    ) -> Poll<Removed> {
         if !erase && self.awaits_prefetch(Access::Remove(sequence), cx) {
-            return Ok(None);
+            return Poll::Ready(Err(NotApplied::Busy));
         }
-        let stream = &mut self.stream;
-        let in_files = stream.config().storage == StorageType::File;
-        let waits = in_files && (erase || stream.store().removal_waits());
-        let removed = match (stream.begin_removal(sequence), self.changed.take().map(|done| *done))
-        {
-            (false, _) => Err(StoreError::Eof),
-            (true, Some(Changed::Message(done, removed))) if done == sequence => removed,
-            (true, _) if waits => {
-                self.spawn_remove(sequence, erase, cx);
-                return Ok(None);
+        let in_files = self.stream.config().storage == StorageType::File;
+        let waits = in_files && (erase || self.stream.store().removal_waits());
+        let is_stored = self.stream.begin_removal(sequence);
+        if is_stored && waits {
+            // Earlier entries must be finished before the store leaves.
+            self.end_applying(cx);
+            if !self.can_apply() {
+                return Poll::Ready(Err(NotApplied::Busy));
             }
-            (true, _) if erase => stream.store().erase(sequence, &mut *cx.files.secrets()()),
-            (true, _) => stream.store().remove(sequence),
+        }
+        let random = erase.then(|| cx.files.secrets()());
+        let remove = move |store: &mut dyn Store| match random {
+            _ if !is_stored => Err(StoreError::Eof),
+            Some(mut random) => store.erase(sequence, &mut *random),
+            None => store.remove(sequence),
         };
-        match removed {
+        let finish = move |stream: &mut Stream, removed: StoreResult<bool>, now| match removed {
             Err(error) if error.is_passing() || matches!(error, StoreError::Io(_)) => {
                 Err(stream.removal_failed(error))
             }
-            removed => Ok(Some(stream.end_delete(sequence, removed, cx.now))),
-        }
+            removed => Ok(stream.end_delete(sequence, removed, now).map(|()| 1)),
+        };
+        self.change_store(is_stored && waits, remove, finish, ShardEvent::Removed, cx)
     }
 
-    /// Starts the task of [`StreamEntry::remove_committed`], unless work of earlier entries is unfinished.
-    fn spawn_remove(&mut self, sequence: StreamSequence, erase: bool, cx: &mut ShardContext<'_>) {
-        self.end_applying(cx);
-        if !self.can_apply() {
-            return;
-        }
-        let mut random = erase.then(|| cx.files.secrets()());
-        self.remove_in_task(cx, move |store| {
-            let removed = match &mut random {
-                Some(random) => store.erase(sequence, &mut **random),
-                None => store.remove(sequence),
-            };
-            Changed::Message(sequence, removed)
-        });
-    }
-
-    fn remove_in_task(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        remove: impl FnOnce(&mut dyn Store) -> Changed + Send + 'static,
-    ) {
-        self.spawn_on_store(self.cost_by_size(), remove, cx, move |entry, removed, _| {
-            entry.changed = Some(Box::new(removed));
-        });
-    }
-
-    /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. Slow removals are left
-    /// to a task: the result is then `None`, and the call must be repeated. Must be called only
-    /// while [`Shard::can_apply`](crate::shard::Shard::can_apply).
+    /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. A job does slow removals;
+    /// [`ShardEvent::Followed`] then follows. Must be called only while [`StreamEntry::can_apply`].
     pub fn follow_snapshot(
         &mut self,
         state: &ReplicatedState,
         cx: &mut ShardContext<'_>,
-    ) -> Option<StoreResult<()>> {
+    ) -> Poll<StoreResult<()>> {
         let first = self.stream.state().first_seq.max(StreamSequence::new(1));
-        let may_remove = first < state.first || !state.deleted.is_empty();
-        let removed = match self.changed.take().map(|done| *done) {
-            Some(Changed::Absent(done, removed)) if done == *state => removed,
-            _ if may_remove && self.changes_slowly() => {
-                let state = state.clone();
-                self.remove_in_task(cx, move |store| {
-                    let removed = remove_absent(store, &state);
-                    Changed::Absent(state, removed)
-                });
-                return None;
-            }
-            _ => remove_absent(self.stream.store(), state),
+        let is_slow = (first < state.first || !state.deleted.is_empty()) && self.changes_slowly();
+        let state = state.clone();
+        let remove = move |store: &mut dyn Store| remove_absent(store, &state).map(|()| state);
+        let finish = |stream: &mut Stream, state: StoreResult<_>, now| {
+            state.map(|state| stream.follow_snapshot(&state, now))
         };
-        Some(removed.map(|()| self.stream.follow_snapshot(state, cx.now)))
+        self.change_store(is_slow, remove, finish, ShardEvent::Followed, cx)
     }
 
     /// Has a stream's leader propose the limits of its configuration, unless the log has them.
@@ -328,44 +301,19 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Starts a task that reads a replica, which applies nothing meanwhile. Must be called only
-    /// while the stream [`can_apply`](crate::shard::Shard::can_apply).
-    pub fn read_in_task(
-        &mut self,
-        read: impl FnOnce(&mut dyn Store) + Send + 'static,
-        cx: &mut ShardContext<'_>,
-    ) {
-        self.spawn_on_store(Cost::Waits, read, cx, |_, (), _| {});
-    }
-
-    /// Begins to apply a committed purge; another thread does it if the stream is large or in
-    /// files. [`ClusterOutbox::take_purged`](crate::shard::ClusterOutbox::take_purged) reports its
-    /// end. Must be called only while [`Shard::can_apply`](crate::shard::Shard::can_apply).
-    ///
-    /// # Errors
-    /// When the store fails.
+    /// Applies a committed purge. A job does it if the stream is large or in files;
+    /// [`ShardEvent::Removed`] then follows. Must be called only while [`StreamEntry::can_apply`].
     pub fn purge_committed(
         &mut self,
         request: PurgeRequest,
         cx: &mut ShardContext<'_>,
-    ) -> Result<(), NotApplied> {
+    ) -> Poll<Removed> {
         self.stream.begin_purge(cx.now)?;
-        if self.changes_slowly() && self.spawn_purge(&request, cx) {
-            return Ok(());
-        }
-        let purged = PurgedStore::of(self.stream.store(), &request);
-        self.end_committed_purge(request, purged, cx);
-        Ok(())
-    }
-
-    pub(crate) fn end_committed_purge(
-        &mut self,
-        request: PurgeRequest,
-        purged: PurgedStore,
-        cx: &mut ShardContext<'_>,
-    ) {
-        let purged = self.stream.purge_applied(request, purged, cx.now);
-        cx.for_cluster.add_purged(self.id, purged);
+        let purge = move |store: &mut dyn Store| (PurgedStore::of(store, &request), request);
+        let finish = |stream: &mut Stream, (purged, request), now| {
+            stream.purge_applied(request, purged, now).map(Ok).map_err(NotApplied::Failed)
+        };
+        self.change_store(self.changes_slowly(), purge, finish, ShardEvent::Removed, cx)
     }
 
     /// Returns the state of a stream for a snapshot, and starts a sync of its store. The snapshot may replace the

@@ -1,14 +1,13 @@
-//! Moves input into a stream's [`StoreQueue`], and dispatches it once the stream has caught up.
+//! Dispatches the input in a stream's [`StoreQueue`](super::store_queue::StoreQueue) once the stream
+//! has caught up.
 
 use super::job::Continuation;
-use super::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, Runnable};
-use super::store_queue::{Input, Phase, StoreQueue, Waiting};
+use super::run_queue::{Progress, Runnable};
+use super::store_queue::{Input, Phase, Waiting};
 use crate::shard::api::request::RequesterInfo;
-use crate::shard::assets::retention::Release;
 use crate::shard::exchange::stream_of_request;
 use crate::shard::scheduler::job::Rest;
 use crate::shard::scheduler::run_queue::{NextStep, steps};
-use crate::shard::timers::Asset;
 use crate::shard::{
     Host, Incoming, Requester, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target,
 };
@@ -45,20 +44,20 @@ impl Shard {
             Target::Api => self.entry(self.hosted(account, stream_of_request(subject)?)?),
             _ => self.entry(target.asset()?),
         };
-        entry.filter(|entry| entry.store_queue.is_some()).map(StreamEntry::id)
+        entry.filter(|entry| entry.queue.is_open()).map(StreamEntry::id)
     }
 
     /// Does a bounded part of the work that waits for a stream.
     pub(crate) fn run_stream(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let (Some(entry), mut cx) = self.split(Some(id), now, out) else { return };
-        if entry.phase() != Phase::Running {
+        if entry.queue.phase() != Phase::Running {
             return;
         }
-        if entry.is_busy() && !entry.is_leased() {
+        if entry.is_busy() && !entry.queue.is_leased() {
             entry.run_unfinished(&mut cx);
         } else if !entry.change_subjects(&mut cx) {
             // The input waits for the remaining subscriptions.
-        } else if let Some(release) = entry.store_queue.as_mut().and_then(|it| it.pop_release()) {
+        } else if let Some(release) = entry.queue.pop_release() {
             entry.resume_release(release, &mut cx);
         } else if !self.dispatch_queued(id, now, out) {
             return;
@@ -73,17 +72,16 @@ impl Shard {
                 break;
             }
             let Some(entry) = self.streams.get_mut(id) else { return false };
-            let Some(queue) = &mut entry.store_queue else { return false };
-            if queue.is_leased() {
+            let queue = &mut entry.queue;
+            if !queue.is_open() || queue.is_leased() {
                 // The stream is queued again when its store returns.
                 return false;
             }
-            if entry.subscriptions.is_changing() || queue.is_busy() || queue.has_releases() {
+            if entry.subscriptions.is_changing() || queue.has_work() {
                 // The last input has started work that must finish first.
                 break;
             }
             let Some(waiting) = queue.pop() else {
-                entry.store_queue = None;
                 self.with_stream(id, now, out, StreamEntry::spawn_rollup);
                 return false;
             };
@@ -97,8 +95,8 @@ impl Shard {
             Input::Message { target, account, message, requester } => {
                 self.receive(target, &account, message, &RequesterInfo(requester), now, out);
             }
-            Input::Traced { stream, message, trace } => {
-                self.with_stream(stream, now, out, |it, cx| it.publish_traced(message, trace, cx));
+            Input::Publish { stream, message, trace } => {
+                self.with_stream(stream, now, out, |it, cx| it.publish(message, trace, cx));
             }
             Input::Resume(rest) => rest(self, now, out),
         }
@@ -125,8 +123,8 @@ impl Shard {
                 }
                 if let Some(id) = shard.hosted(&name.account, &name.name) {
                     shard.with_stream(id, now, out, |entry, cx| {
-                        entry.lag(cx);
-                        cx.backlog.open(&mut entry.store_queue).prepend(queue);
+                        entry.queue.lag(cx.backlog, cx.ready);
+                        entry.queue.prepend(queue, cx.backlog);
                     });
                     return Progress::Done(());
                 }
@@ -152,99 +150,9 @@ impl Shard {
             Progress::AwaitsStore(stream) => Some(stream),
         };
         match awaited.and_then(|stream| self.streams.get_mut(stream)) {
-            Some(entry) => entry.parked.push(Runnable::Step(next)),
+            Some(entry) => entry.queue.park(Runnable::Step(next)),
             None => self.ready.push(Runnable::Step(next)),
         }
-    }
-}
-
-impl StreamEntry {
-    /// Keeps an input until its stream, which has a queue, can take it.
-    pub(crate) fn queue_last(&mut self, input: Input, cx: &mut ShardContext<'_>) {
-        let waiting = cx.backlog.admit(input);
-        if let Some(queue) = &mut self.store_queue {
-            queue.push_back(waiting);
-        }
-    }
-
-    /// Like [`StreamEntry::queue_last`], for an input whose turn had come already.
-    pub(crate) fn queue_first(&mut self, input: Input, cx: &mut ShardContext<'_>) {
-        let waiting = cx.backlog.admit(input);
-        if let Some(queue) = &mut self.store_queue {
-            queue.push_front(waiting);
-        }
-    }
-
-    /// Marks a stream whose work or consumer notifications exceed one turn. The rest follows in
-    /// later turns, and the stream's input waits until then.
-    pub(crate) fn lag(&mut self, cx: &mut ShardContext<'_>) {
-        let queue = cx.backlog.open(&mut self.store_queue);
-        if !queue.is_busy() {
-            cx.ready.push(Runnable::Stream(self.id));
-        }
-        queue.begin_lag();
-    }
-
-    /// Suspends a stream while consumers come or go. Its input waits.
-    pub(crate) fn suspend(&mut self, phase: Phase, cx: &mut ShardContext<'_>) {
-        cx.backlog.open(&mut self.store_queue).suspend(phase);
-    }
-
-    /// Lets a stream run that was starting.
-    pub(crate) fn resume(&mut self, cx: &mut ShardContext<'_>) {
-        if self.store_queue.as_deref_mut().is_some_and(StoreQueue::resume) {
-            cx.ready.push(Runnable::Stream(self.id));
-        }
-    }
-
-    /// Defers the removal of messages that no consumer needs.
-    pub(crate) fn release_later(&mut self, release: Release, cx: &mut ShardContext<'_>) {
-        if self.store_queue.is_none() {
-            cx.ready.push(Runnable::Stream(self.id));
-        }
-        cx.backlog.open(&mut self.store_queue).push_release(release);
-    }
-
-    /// Notifies consumers of a bounded number of changes to messages, and starts counting their
-    /// pending messages. When that is done, handles the writes that finished and the deadlines that
-    /// passed meanwhile.
-    pub(crate) fn catch_up(&mut self, cx: &mut ShardContext<'_>) {
-        let queue = cx.backlog.open(&mut self.store_queue);
-        if queue.phase() != Phase::Running {
-            return self.wake_waiting(cx);
-        }
-        // A stream that lags already does not add itself to the run queue.
-        queue.begin_lag();
-        self.pump_stream(cx);
-        self.end_trace();
-        if self.notifications.is_cut_short()
-            || self.stream.has_more()
-            || self.spawn_count(cx)
-            || self.spawn_start(cx)
-        {
-            return;
-        }
-        let Some(queue) = &mut self.store_queue else { return };
-        let (flushed, due) = queue.end_lag();
-        cx.commits.requeue(self.id, &self.sync);
-        for flush in flushed {
-            self.apply_flush(flush, cx);
-        }
-        self.mark_dirty(cx);
-        self.pump_stream(cx);
-        self.wake_waiting(cx);
-        for (position, consumer) in due.into_iter().enumerate() {
-            if position < MAX_CONSUMERS_PER_TURN {
-                self.tick_consumer(consumer, cx);
-            } else {
-                cx.schedule.arm(Asset::Consumer(consumer), Some(cx.now));
-            }
-        }
-    }
-
-    /// A stream's queue, if work on the stream has to wait too.
-    pub(crate) fn busy_queue(&mut self) -> Option<&mut StoreQueue> {
-        self.store_queue.as_deref_mut().filter(|queue| queue.is_busy())
     }
 }
 
@@ -261,7 +169,7 @@ pub(crate) fn resume_first(
                 let (entry, mut cx) = shard.split(Some(id), now, out);
                 rest(entry, &mut cx);
             });
-            entry.queue_first(Input::Resume(rest), cx);
+            entry.queue.push_front(Input::Resume(rest), cx.backlog);
         }
         entry => rest(entry, cx),
     }

@@ -8,6 +8,7 @@
 pub(crate) mod dispatch;
 pub(crate) mod job;
 pub(crate) mod job_queue;
+pub(crate) mod readers;
 pub(crate) mod run_queue;
 pub(crate) mod slow_read;
 pub(crate) mod store_jobs;

@@ -3,16 +3,17 @@
 //! Invariant: a store has at most one lease, and returns to its stream when that job is finished.
 
 use super::job::{Job, JobClass};
-use super::run_queue::Runnable;
+use super::run_queue::{MAX_CONSUMERS_PER_TURN, Runnable};
+use super::store_queue::Phase;
 use crate::config::{RetentionPolicy, StorageType};
-use crate::consumer::Count;
 use crate::disk::DiskJob;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::job_queue::JobQueue;
 use crate::shard::scheduler::store_queue::Backlog;
+use crate::shard::timers::Asset;
 use crate::shard::{ShardContext, ShardEvent, StreamEntry};
+use crate::store::Store;
 use crate::store::lease::StoreLease;
-use crate::store::{PurgeRequest, Store};
 use crate::stream::PurgedStore;
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -142,18 +143,48 @@ impl StreamEntry {
     }
 
     fn lease(&mut self, backlog: &Backlog) -> Option<Arc<StoreLease>> {
-        (!self.is_leased()).then(|| {
-            backlog.open(&mut self.store_queue).set_leased(true);
-            self.stream.lend_store()
-        })
+        self.queue.begin_lease(backlog).then(|| self.stream.lend_store())
     }
 
     /// Returns a leased store to its stream.
     fn take_back(&mut self, lease: &StoreLease, cx: &mut ShardContext<'_>) {
         self.stream.take_back_store(lease, cx.now);
-        if let Some(queue) = &mut self.store_queue {
-            queue.set_leased(false);
-            self.catch_up(cx);
+        self.queue.end_lease();
+        self.catch_up(cx);
+    }
+
+    /// Notifies consumers of a bounded number of changes to messages, and starts counting their
+    /// pending messages. When that is done, handles the writes that finished and the deadlines that
+    /// passed meanwhile.
+    pub(crate) fn catch_up(&mut self, cx: &mut ShardContext<'_>) {
+        if self.queue.phase() != Phase::Running {
+            return self.wake_waiting(cx);
+        }
+        // A stream that lags already does not add itself to the run queue.
+        self.queue.keep_lagging(cx.backlog);
+        self.pump_stream(cx);
+        self.tracer.report(&mut self.stream);
+        if self.is_cut_short
+            || self.stream.has_more()
+            || self.spawn_count(cx)
+            || self.spawn_start(cx)
+        {
+            return;
+        }
+        let Some((flushed, due)) = self.queue.end_lag() else { return };
+        cx.commits.requeue(self.id, &self.sync);
+        for flush in flushed {
+            self.apply_flush(flush, cx);
+        }
+        self.mark_dirty(cx);
+        self.pump_stream(cx);
+        self.wake_waiting(cx);
+        for (position, consumer) in due.into_iter().enumerate() {
+            if position < MAX_CONSUMERS_PER_TURN {
+                self.tick_consumer(consumer, cx);
+            } else {
+                cx.schedule.arm(Asset::Consumer(consumer), Some(cx.now));
+            }
         }
     }
 
@@ -175,7 +206,7 @@ impl StreamEntry {
             );
         } else if self.stream.is_storing_committed() && self.stream.has_rollup() {
             self.start_rollup(cx);
-        } else if !self.notifications.has_event()
+        } else if !self.notifications.has_removal()
             && let Some(last) = self.stream.take_wanted_truncation()
         {
             // The entry meets an error again.
@@ -186,7 +217,7 @@ impl StreamEntry {
             self.spawn_to_catch_up(Cost::Waits, Moment::AfterFirstRound, load, cx, |_, (), _| {});
         } else {
             // A consumer that checks its pending messages in steps relies on an unchanged stream.
-            if self.stream.has_more() && !self.notifications.has_event() {
+            if self.stream.has_more() && !self.notifications.has_removal() {
                 self.stream.next_step(cx.now);
                 self.mark_dirty(cx);
             }
@@ -224,16 +255,6 @@ impl StreamEntry {
         self.spawn_to_catch_up(self.cost_by_size(), Moment::AfterFirstRound, remove, cx, done);
     }
 
-    /// Starts a job that applies a committed purge. Returns false if the stream is busy.
-    pub(crate) fn spawn_purge(&mut self, purge: &PurgeRequest, cx: &mut ShardContext<'_>) -> bool {
-        let purge = purge.clone();
-        let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
-        self.spawn_on_store(self.cost_by_size(), remove, cx, move |entry, (purged, purge), cx| {
-            entry.end_committed_purge(purge, purged, cx);
-            entry.pump_stream(cx);
-        })
-    }
-
     /// Starts a job that reads and checks the part of a stream's store at `from`. Returns false if
     /// the stream is busy.
     pub fn start_scrub(&mut self, from: StreamSequence, cx: &mut ShardContext<'_>) -> bool {
@@ -247,13 +268,6 @@ impl StreamEntry {
                 cx.for_cluster.push(ShardEvent::Scrubbed(scrubbed.unwrap_or(Ok(None))));
             });
         self.queue_store_job(job, cx)
-    }
-
-    /// Starts a job that does the syncs which the next removal from a stream needs. Does nothing if
-    /// the stream is busy.
-    pub(crate) fn spawn_prepare_removal(&mut self, cx: &mut ShardContext<'_>) {
-        // The removal meets the same error again, and reports it.
-        self.spawn_on_store(Cost::Waits, |store| store.prepare_removal(), cx, |_, _, _| {});
     }
 
     /// Commits a stream that is not busy in a job, because its store has to make room first.
@@ -289,40 +303,12 @@ impl StreamEntry {
 
     /// Starts a job that counts or indexes the pending messages of a stream's consumers, where that
     /// takes long. Returns whether it started one.
-    pub(super) fn spawn_count(&mut self, cx: &mut ShardContext<'_>) -> bool {
-        let (mut counts, mut indexes) = (Vec::new(), Vec::new());
-        for id in std::mem::take(&mut self.uncounted) {
-            let Some(found) = self.consumers.get_mut(id) else { continue };
-            counts.extend(found.consumer.wanted_count().map(|count| (id, count)));
-            indexes.extend(found.consumer.take_indexing().map(|indexing| (id, indexing)));
-        }
-        if counts.is_empty() && indexes.is_empty() {
-            return false;
-        }
-        let count = move |store: &mut dyn Store| {
-            let counted = Count::all(counts, store);
-            let built = indexes.into_iter().map(|(id, index)| (id, index.run(store)));
-            (counted, built.collect::<Vec<_>>())
-        };
-        let cost = self.cost_by_size();
-        self.spawn_to_catch_up(
-            cost,
-            Moment::BeforeConsumers,
-            count,
-            cx,
-            |entry, (counts, indexes), _| {
-                for (consumer, counted) in counts {
-                    if let Some(entry) = entry.consumers.get_mut(consumer) {
-                        entry.consumer.take_count(counted);
-                    }
-                }
-                for (consumer, built) in indexes {
-                    if let Some(entry) = entry.consumers.get_mut(consumer) {
-                        entry.consumer.take_index(built);
-                    }
-                }
-            },
-        )
+    fn spawn_count(&mut self, cx: &mut ShardContext<'_>) -> bool {
+        let Some(count) = self.consumers.take_counting() else { return false };
+        let (cost, moment) = (self.cost_by_size(), Moment::BeforeConsumers);
+        self.spawn_to_catch_up(cost, moment, count, cx, |entry, counts, _| {
+            entry.consumers.end_counting(counts);
+        })
     }
 
     /// Runs a stream's due timers. Its store's maintenance is deferred if that may wait for the disk

@@ -2,6 +2,7 @@
 //! work, or it is suspended.
 
 use super::job::Continuation;
+use super::run_queue::{RunQueue, Runnable};
 use crate::shard::assets::retention::Release;
 use crate::shard::exchange::stream_of_request;
 use crate::shard::{AssetId, ConsumerId, Incoming, StreamId, StreamKey, Target, Trace};
@@ -29,10 +30,10 @@ pub(crate) enum Input {
         message: Incoming,
         requester: Value,
     },
-    Traced {
+    Publish {
         stream: StreamId,
         message: Incoming,
-        trace: Box<Trace>,
+        trace: Option<Box<Trace>>,
     },
     /// The rest of a request, which holds its own [`Backlog::charge`].
     Resume(Continuation),
@@ -70,15 +71,10 @@ impl Backlog {
 
     pub fn admit(&self, input: Input) -> Waiting {
         let bytes = match &input {
-            Input::Message { message, .. } | Input::Traced { message, .. } => size(message),
+            Input::Message { message, .. } | Input::Publish { message, .. } => size(message),
             Input::Resume(_) => 0,
         };
         Waiting { input, _charge: self.charge(bytes) }
-    }
-
-    /// A stream's queue, which is created if the stream has none.
-    pub fn open<'a>(&self, queue: &'a mut Option<Box<StoreQueue>>) -> &'a mut StoreQueue {
-        queue.get_or_insert_with(|| Box::new(StoreQueue::new(self.queues.charge(1))))
     }
 
     /// The number of streams that have a queue.
@@ -112,6 +108,13 @@ impl Backlog {
         self.by_name.entry(name).or_default().push_back(waiting);
     }
 
+    /// Has the input of a deleted stream wait for its name. Returns that if there is any.
+    pub fn keep_for_name(&mut self, name: StreamKey, queue: &mut StoreQueue) -> Option<StreamKey> {
+        let waiting = Some(queue.take_all()).filter(|waiting| !waiting.is_empty())?;
+        self.by_name.entry(name.clone()).or_default().extend(waiting);
+        Some(name)
+    }
+
     /// Ends the wait for a name, and returns the requests.
     pub fn unblock_name(&mut self, name: &StreamKey) -> VecDeque<Waiting> {
         self.by_name.remove(name).unwrap_or_default()
@@ -134,11 +137,19 @@ pub(crate) enum Phase {
     Ending,
 }
 
-/// What has arrived for one stream that could not take it. While a stream has a queue, all its
-/// input goes through that, so that nothing overtakes.
+/// The input and the work that wait for one stream.
 ///
-/// Invariant: a stream that does not run also lags.
+/// Invariant: while the queue is open, all input of the stream goes through it, so that nothing
+/// overtakes. A stream that does not run also lags.
 pub(crate) struct StoreQueue {
+    stream: StreamId,
+    /// Kept until the stream has caught up. Boxed, because most streams need none.
+    open: Option<Box<Open>>,
+    /// Consumers and other work that wait: the next message is not durable yet, or a job has the store.
+    parked: Vec<Runnable>,
+}
+
+struct Open {
     phase: Phase,
     is_leased: bool,
     /// The stream has unfinished work, or its consumers have not been notified of all changes.
@@ -155,115 +166,189 @@ pub(crate) struct StoreQueue {
     _count: Charge,
 }
 
+impl Open {
+    fn is_busy(&self) -> bool {
+        self.is_leased || self.lags
+    }
+}
+
 impl StoreQueue {
-    fn new(count: Charge) -> StoreQueue {
-        StoreQueue {
-            phase: Phase::Running,
-            is_leased: false,
-            lags: false,
-            waiting: VecDeque::new(),
-            owed: 0,
-            flushed: Vec::new(),
-            due: Vec::new(),
-            releases: VecDeque::new(),
-            _count: count,
-        }
+    pub fn new(stream: StreamId) -> StoreQueue {
+        StoreQueue { stream, open: None, parked: Vec::new() }
     }
 
-    pub fn phase(&self) -> Phase {
-        self.phase
+    fn open(&mut self, backlog: &Backlog) -> &mut Open {
+        self.open.get_or_insert_with(|| {
+            Box::new(Open {
+                phase: Phase::Running,
+                is_leased: false,
+                lags: false,
+                waiting: VecDeque::new(),
+                owed: 0,
+                flushed: Vec::new(),
+                due: Vec::new(),
+                releases: VecDeque::new(),
+                _count: backlog.queues.charge(1),
+            })
+        })
     }
 
-    pub fn suspend(&mut self, phase: Phase) {
-        (self.phase, self.lags) = (phase, true);
+    fn busy(&mut self) -> Option<&mut Open> {
+        self.open.as_deref_mut().filter(|open| open.is_busy())
     }
 
-    /// Lets a stream run that was starting. Returns whether it was.
-    pub fn resume(&mut self) -> bool {
-        let was_starting = self.phase == Phase::Starting;
-        if was_starting {
-            self.phase = Phase::Running;
-        }
-        was_starting
+    /// Whether the stream's input must be queued.
+    pub fn is_open(&self) -> bool {
+        self.open.is_some()
     }
 
     /// Whether a job has the store.
     pub fn is_leased(&self) -> bool {
-        self.is_leased
+        self.open.as_ref().is_some_and(|open| open.is_leased)
     }
 
-    pub fn set_leased(&mut self, is_leased: bool) {
-        self.is_leased = is_leased;
-    }
-
-    /// Whether work on the stream must wait.
+    /// Whether work on the stream must wait: a job has its store, or it lags.
     pub fn is_busy(&self) -> bool {
-        self.is_leased || self.lags
+        self.open.as_deref().is_some_and(Open::is_busy)
     }
 
-    pub fn begin_lag(&mut self) {
-        self.lags = true;
+    pub fn phase(&self) -> Phase {
+        self.open.as_ref().map_or(Phase::Running, |open| open.phase)
+    }
+
+    /// Makes input wait until the stream's next turn, at least.
+    pub fn hold_input(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
+        self.open(backlog);
+        ready.push(Runnable::Stream(self.stream));
+    }
+
+    /// Suspends the stream while consumers come or go.
+    pub fn suspend(&mut self, phase: Phase, backlog: &Backlog) {
+        let open = self.open(backlog);
+        (open.phase, open.lags) = (phase, true);
+    }
+
+    /// Lets a stream run that was starting.
+    pub fn resume(&mut self, ready: &mut RunQueue) {
+        if let Some(open) = self.open.as_mut().filter(|open| open.phase == Phase::Starting) {
+            open.phase = Phase::Running;
+            ready.push(Runnable::Stream(self.stream));
+        }
+    }
+
+    /// Records that a job has the store. False if another one has it.
+    pub fn begin_lease(&mut self, backlog: &Backlog) -> bool {
+        !std::mem::replace(&mut self.open(backlog).is_leased, true)
+    }
+
+    pub fn end_lease(&mut self) {
+        self.open.iter_mut().for_each(|open| open.is_leased = false);
+    }
+
+    /// Marks a stream whose work or consumer notifications exceed one turn, and queues the next turn.
+    pub fn lag(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
+        if !self.is_busy() {
+            ready.push(Runnable::Stream(self.stream));
+        }
+        self.keep_lagging(backlog);
+    }
+
+    /// The same for a caller that queues the turn itself.
+    pub fn keep_lagging(&mut self, backlog: &Backlog) {
+        self.open(backlog).lags = true;
     }
 
     /// Ends the lag of a running stream. Returns the writes that finished meanwhile, and the
     /// consumers that became due.
-    pub fn end_lag(&mut self) -> (Vec<AssetId>, Vec<ConsumerId>) {
-        self.lags = self.phase != Phase::Running;
-        (std::mem::take(&mut self.flushed), std::mem::take(&mut self.due))
+    pub fn end_lag(&mut self) -> Option<(Vec<AssetId>, Vec<ConsumerId>)> {
+        let open = self.open.as_mut()?;
+        open.lags = open.phase != Phase::Running;
+        Some((std::mem::take(&mut open.flushed), std::mem::take(&mut open.due)))
     }
 
-    pub fn record_flush(&mut self, flush: AssetId) {
-        self.flushed.push(flush);
+    /// Keeps a finished write for [`StoreQueue::end_lag`]. False if the stream is not busy.
+    pub fn defer_flush(&mut self, flush: AssetId) -> bool {
+        self.busy().map(|open| open.flushed.push(flush)).is_some()
     }
 
-    pub fn record_due(&mut self, consumer: ConsumerId) {
-        self.due.push(consumer);
+    /// The same for a consumer whose deadline has passed.
+    pub fn defer_tick(&mut self, consumer: ConsumerId) -> bool {
+        self.busy().map(|open| open.due.push(consumer)).is_some()
     }
 
-    pub fn push_back(&mut self, waiting: Waiting) {
-        self.waiting.push_back(waiting);
+    /// Queues an input. The queue must be open, so that the stream gets a turn for it.
+    pub fn push_back(&mut self, input: Input, backlog: &Backlog) {
+        debug_assert!(self.is_open());
+        self.open(backlog).waiting.push_back(backlog.admit(input));
     }
 
-    /// Queues an input whose turn had come already.
-    pub fn push_front(&mut self, waiting: Waiting) {
-        self.waiting.push_front(waiting);
+    /// The same for an input whose turn had come already.
+    pub fn push_front(&mut self, input: Input, backlog: &Backlog) {
+        debug_assert!(self.is_open());
+        self.open(backlog).waiting.push_front(backlog.admit(input));
     }
 
     /// Queues `first` before all that waits.
-    pub fn prepend(&mut self, mut first: VecDeque<Waiting>) {
-        first.append(&mut self.waiting);
-        self.waiting = first;
+    pub fn prepend(&mut self, mut first: VecDeque<Waiting>, backlog: &Backlog) {
+        let waiting = &mut self.open(backlog).waiting;
+        first.append(waiting);
+        *waiting = first;
     }
 
+    /// Whether other work must finish before the next input.
+    pub fn has_work(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.is_busy() || !open.releases.is_empty())
+    }
+
+    /// The next input. The queue closes when there is none.
     pub fn pop(&mut self) -> Option<Waiting> {
-        self.owed = self.owed.saturating_sub(1);
-        self.waiting.pop_front()
+        debug_assert!(!self.has_work());
+        let open = self.open.as_mut()?;
+        open.owed = open.owed.saturating_sub(1);
+        let next = open.waiting.pop_front();
+        self.open.take_if(|_| next.is_none());
+        next
     }
 
-    pub fn take_all(&mut self) -> VecDeque<Waiting> {
-        std::mem::take(&mut self.waiting)
+    fn take_all(&mut self) -> VecDeque<Waiting> {
+        self.open.as_mut().map(|open| std::mem::take(&mut open.waiting)).unwrap_or_default()
+    }
+
+    /// Drops the input of a stream that is gone, and wakes its work.
+    pub fn close(&mut self, ready: &mut RunQueue) {
+        self.wake(ready);
+        self.open = None;
+    }
+
+    pub fn park(&mut self, work: Runnable) {
+        self.parked.push(work);
+    }
+
+    pub fn wake(&mut self, ready: &mut RunQueue) {
+        ready.wake(&mut self.parked);
     }
 
     /// Lets everything that has waited for a reader's job go before the next such job.
     pub fn owe_turn(&mut self) {
-        self.owed = self.waiting.len() + 1;
+        self.open.iter_mut().for_each(|open| open.owed = open.waiting.len() + 1);
     }
 
+    /// Whether a reader may lease the store now.
     pub fn can_lend_to_reader(&self) -> bool {
-        !self.is_busy() && self.owed == 0
+        self.open.as_ref().is_none_or(|open| !open.is_busy() && open.owed == 0)
     }
 
-    pub fn push_release(&mut self, release: Release) {
-        self.releases.push_back(release);
-    }
-
-    pub fn has_releases(&self) -> bool {
-        !self.releases.is_empty()
+    /// Defers the removal of messages that no consumer needs.
+    pub fn push_release(&mut self, release: Release, backlog: &Backlog, ready: &mut RunQueue) {
+        if !self.is_open() {
+            ready.push(Runnable::Stream(self.stream));
+        }
+        self.open(backlog).releases.push_back(release);
     }
 
     /// The next release, unless a job has the store.
     pub fn pop_release(&mut self) -> Option<Release> {
-        if self.is_leased { None } else { self.releases.pop_front() }
+        self.open.as_mut().filter(|open| !open.is_leased)?.releases.pop_front()
     }
 }
 
@@ -271,12 +356,18 @@ impl StoreQueue {
 mod tests {
     use super::*;
 
-    fn waiting(backlog: &Backlog, payload: &'static str) -> Waiting {
-        let none = bytes::Bytes::new;
-        let message =
-            Incoming { subject: none(), reply: none(), header: none(), payload: payload.into() };
+    fn input(payload: &'static str) -> Input {
+        let message = Incoming { payload: payload.into(), ..Incoming::default() };
         let (account, requester) = (String::new(), Value::Null);
-        backlog.admit(Input::Message { target: Target::Api, account, message, requester })
+        Input::Message { target: Target::Api, account, message, requester }
+    }
+
+    /// An open queue, with the turn that it has asked for.
+    fn opened() -> (StoreQueue, Backlog, RunQueue) {
+        let (backlog, mut ready) = (Backlog::default(), RunQueue::default());
+        let mut queue = StoreQueue::new(StreamId::new(1));
+        queue.hold_input(&backlog, &mut ready);
+        (queue, backlog, ready)
     }
 
     fn payloads(all: impl IntoIterator<Item = Waiting>) -> Vec<bytes::Bytes> {
@@ -289,11 +380,11 @@ mod tests {
 
     #[test]
     fn totals_follow_the_queues_however_those_end() {
-        let (backlog, mut queue) = (Backlog::default(), None);
-        backlog.open(&mut queue).push_back(waiting(&backlog, "one"));
-        backlog.open(&mut queue).push_back(waiting(&backlog, "three"));
+        let (mut queue, backlog, _) = opened();
+        queue.push_back(input("one"), &backlog);
+        queue.push_back(input("three"), &backlog);
         assert_eq!((backlog.queue_count(), backlog.bytes()), (1, 8 + 2 * OVERHEAD as u64));
-        backlog.open(&mut queue).pop();
+        queue.pop();
         assert_eq!(backlog.bytes(), 5 + OVERHEAD as u64);
         drop(queue);
         assert_eq!((backlog.queue_count(), backlog.bytes()), (0, 0));
@@ -303,24 +394,22 @@ mod tests {
 
     #[test]
     fn requests_that_waited_for_a_name_go_before_those_of_its_new_stream() {
-        let (mut backlog, mut queue) = (Backlog::default(), None);
+        let (mut queue, mut backlog, _) = opened();
         let name = StreamKey::new("A", "S");
-        backlog.push_by_name(name.clone(), waiting(&backlog, "2"));
-        backlog.block_name(name.clone(), [waiting(&backlog, "1")].into());
-        let queue = backlog.open(&mut queue);
-        queue.push_back(waiting(&backlog, "3"));
-        queue.prepend(backlog.unblock_name(&name));
+        backlog.push_by_name(name.clone(), backlog.admit(input("2")));
+        backlog.block_name(name.clone(), [backlog.admit(input("1"))].into());
+        queue.push_back(input("3"), &backlog);
+        queue.prepend(backlog.unblock_name(&name), &backlog);
         assert_eq!(payloads(queue.take_all()), ["1", "2", "3"]);
         assert!(!backlog.has_names());
     }
 
     #[test]
     fn a_reader_waits_for_what_has_waited_for_the_last_one() {
-        let (backlog, mut queue) = (Backlog::default(), None);
-        let queue = backlog.open(&mut queue);
-        queue.push_back(waiting(&backlog, "1"));
+        let (mut queue, backlog, _) = opened();
+        queue.push_back(input("1"), &backlog);
         queue.owe_turn();
-        queue.push_back(waiting(&backlog, "2"));
+        queue.push_back(input("2"), &backlog);
         queue.pop();
         assert!(!queue.can_lend_to_reader());
         queue.pop();
@@ -329,14 +418,29 @@ mod tests {
 
     #[test]
     fn a_suspended_stream_is_busy_until_it_runs_and_has_caught_up() {
-        let (backlog, mut queue) = (Backlog::default(), None);
-        let queue = backlog.open(&mut queue);
-        queue.suspend(Phase::Starting);
-        queue.record_due(ConsumerId::new(7));
-        assert!(queue.resume() && queue.is_busy());
-        assert_eq!(queue.end_lag(), (vec![], vec![ConsumerId::new(7)]));
+        let (mut queue, backlog, mut ready) = opened();
+        assert!(!queue.defer_tick(ConsumerId::new(6)));
+        queue.suspend(Phase::Starting, &backlog);
+        assert!(queue.defer_tick(ConsumerId::new(7)));
+        queue.resume(&mut ready);
+        assert!(queue.phase() == Phase::Running && queue.is_busy() && ready.len() == 2);
+        assert_eq!(queue.end_lag(), Some((vec![], vec![ConsumerId::new(7)])));
         assert!(!queue.is_busy());
-        queue.suspend(Phase::Ending);
-        assert!(!queue.resume());
+        queue.suspend(Phase::Ending, &backlog);
+        queue.resume(&mut ready);
+        assert!(queue.phase() == Phase::Ending && ready.len() == 2);
+    }
+
+    #[test]
+    fn a_store_has_one_lease_and_its_queue_stays_open_until_it_is_drained() {
+        let (mut queue, backlog, mut ready) = opened();
+        assert!(queue.begin_lease(&backlog) && !queue.begin_lease(&backlog));
+        queue.push_back(input("1"), &backlog);
+        queue.lag(&backlog, &mut ready);
+        assert_eq!(ready.len(), 1, "the end of the lease queues the turn");
+        queue.end_lease();
+        queue.end_lag();
+        assert!(queue.pop().is_some() && queue.is_open());
+        assert!(queue.pop().is_none() && !queue.is_open());
     }
 }

@@ -232,13 +232,14 @@ fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, Co
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
     assert_eq!(bench.pull_all().len(), MESSAGES);
     let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");
-    while !bench
+    while bench
         .engine
         .with_stream(id, bench.now, &mut bench.world, |it, cx| {
             it.convert_consumer(id, true, || Ok(()), cx)
         })
         .expect("it runs")
-        .expect("saved")
+        .map(|saved| saved.expect("saved"))
+        .is_pending()
     {
         bench.settle();
     }

@@ -3,7 +3,7 @@
 use super::sharding::facts;
 use super::*;
 use crate::shard::scheduler::slow_read::MAX_UNFINISHED;
-use crate::shard::{GroupId, StreamEntry, StreamId};
+use crate::shard::{GroupId, StreamEntry};
 use crate::store::Access;
 use crate::store::file::encryption::Cipher;
 use crate::types::StreamSequence;
@@ -294,41 +294,27 @@ fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
 
 #[test]
 fn a_replica_applies_removals_without_syncing_outside_jobs() {
+    use crate::shard::{ShardContext, ShardEvent};
     use crate::store::PurgeRequest;
     use crate::store::deletes::ReplicatedState;
     use crate::store::filter::SubjectFilter;
     use crate::types::StreamSequence;
+    use std::task::Poll;
 
-    /// Returns whether the change is applied; otherwise it is repeated.
-    type Change = fn(&mut Shard, StreamId, Timestamp, &mut World) -> bool;
+    /// Returns whether the change is applied, or else a job has begun.
+    type Change = fn(&mut StreamEntry, &mut ShardContext<'_>) -> Poll<bool>;
     const FOURTH: StreamSequence = StreamSequence::new(4);
     let changes: [Change; 4] = [
-        |engine, id, now, out| {
-            engine
-                .with_stream(id, now, out, |it, cx| it.remove_committed(FOURTH, true, cx))
-                .expect("it runs")
-                == Ok(Some(Ok(())))
-        },
-        |engine, id, now, out| {
-            engine
-                .with_stream(id, now, out, |it, cx| it.remove_committed(FOURTH, false, cx))
-                .expect("it runs")
-                == Ok(Some(Ok(())))
-        },
-        |engine, id, now, out| {
+        |it, cx| it.remove_committed(FOURTH, true, cx).map(|removed| removed == Ok(Ok(1))),
+        |it, cx| it.remove_committed(FOURTH, false, cx).map(|removed| removed == Ok(Ok(1))),
+        |it, cx| {
             let purge = PurgeRequest { filter: SubjectFilter::All, below: FOURTH, keep: 0 };
-            engine
-                .with_stream(id, now, out, |it, cx| it.purge_committed(purge, cx))
-                .expect("it runs")
-                .is_ok()
+            it.purge_committed(purge, cx).map(|removed| removed == Ok(Ok(1)))
         },
-        |engine, id, now, out| {
+        |it, cx| {
             let state =
                 ReplicatedState { first: FOURTH, last: FOURTH.next(), ..Default::default() };
-            engine
-                .with_stream(id, now, out, |it, cx| it.follow_snapshot(&state, cx))
-                .expect("it runs")
-                == Some(Ok(()))
+            it.follow_snapshot(&state, cx).map(|followed| followed.is_ok())
         },
     ];
     for (number, change) in changes.into_iter().enumerate() {
@@ -343,11 +329,16 @@ fn a_replica_applies_removals_without_syncing_outside_jobs() {
             .expect("synced");
         engine.with_stream(id, *now, world, |it, cx| it.lead_stream(true, cx)).expect("it runs");
         let work = watched.under_lock(|watched| {
-            let is_applied = (0..2).any(|_| {
-                watched.settle();
-                let Bench { engine, world, now, .. } = &mut watched.bench;
-                change(engine, id, *now, world)
-            });
+            watched.settle();
+            let Bench { engine, world, now, .. } = &mut watched.bench;
+            let applied = engine.with_stream(id, *now, world, change).expect("it runs");
+            watched.settle();
+            let is_applied = match (applied, watched.bench.engine.outbox().poll_event()) {
+                (Poll::Ready(is_applied), None) => is_applied,
+                (Poll::Pending, Some(ShardEvent::Removed(_, removed))) => removed == Ok(Ok(1)),
+                (Poll::Pending, Some(ShardEvent::Followed(_, followed))) => followed.is_ok(),
+                _ => false,
+            };
             assert!(is_applied, "change {number}");
         });
         assert_eq!(work.syncs, 0, "change {number}");

@@ -1,0 +1,133 @@
+//! The replies to requests that a cluster's meta group has committed, sent by a server that has the asset.
+
+use super::info::InfoOptions;
+use super::request::{CompletedRequest, Requester};
+use crate::api::error::ApiError;
+use crate::api::responses::Response;
+use crate::api::subjects::{Call, StreamCall, is_cancel_move};
+use crate::consumer::ConsumerInfo;
+use crate::headers;
+use crate::shard::commit::pending_replies::{PendingReplies, PendingReply, SyncTarget};
+use crate::shard::{AssetId, Host, ShardContext, StreamEntry};
+use crate::stream::Action;
+use bytes::Bytes;
+
+/// Where to send the reply to a request.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplyTo<'a> {
+    /// The account in which the reply is sent.
+    pub account: &'a str,
+    /// The reply subject.
+    pub reply: &'a str,
+}
+
+impl ReplyTo<'_> {
+    /// Answers the request for a stream or consumer with its info, once that survives a power loss. `request` is
+    /// the subject and the client of the request.
+    pub fn announce(
+        self,
+        entry: &mut StreamEntry,
+        id: AssetId,
+        announcement: Announcement,
+        request: (&str, &dyn Requester),
+        cx: &mut ShardContext<'_>,
+    ) {
+        let is_new = announcement == Announcement::Created;
+        let (call, json, awaited) = match id {
+            AssetId::Stream(_) => {
+                let shown = InfoOptions {
+                    versions: true,
+                    cluster: true,
+                    did_create: is_new,
+                    ..InfoOptions::default()
+                };
+                let info = entry.stream_info(shown, cx);
+                if is_new && entry.stream.is_replicated() {
+                    entry.stream.advise(Action::Create, cx.now);
+                    entry.pump_stream(cx);
+                }
+                let call = match announcement {
+                    Announcement::Updated if is_cancel_move(request.0) => StreamCall::CancelMove,
+                    Announcement::Updated => StreamCall::Update,
+                    _ => StreamCall::Create,
+                };
+                let call = Call::Stream { stream: "", call };
+                (call, success(&call, info), SyncTarget::Stream)
+            }
+            AssetId::Consumer(id) => {
+                entry.with_consumer(id, cx, |it, turn| it.consumer.reset_for_source(turn));
+                let Some(mut info) = entry.consumer_info(id, true, cx) else { return };
+                // A replicated consumer has begun to deliver by now. Clients count on `num_pending` from before that.
+                let unsent = entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut());
+                if let Some(first) =
+                    unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
+                {
+                    info = ConsumerInfo {
+                        cluster: info.cluster,
+                        push_bound: info.push_bound,
+                        ..*first
+                    };
+                }
+                let call = Call::ConsumerCreate { stream: "" };
+                let awaited =
+                    if is_new { SyncTarget::Creation(id) } else { SyncTarget::Consumer(id) };
+                (call, success(&call, info), awaited)
+            }
+        };
+        let ((subject, requester), account) = (request, entry.account.as_str());
+        let replied = CompletedRequest {
+            account,
+            subject,
+            request: b"",
+            response: &json,
+            is_error: false,
+            requester,
+        };
+        cx.record_response(&replied);
+        let mut header = Vec::new();
+        // A source learns which stream of this name it reads.
+        let is_sourcing = id
+            .consumer()
+            .and_then(|id| entry.consumers.get(id))
+            .is_some_and(|c| c.consumer.config().sourcing);
+        if is_sourcing {
+            headers::append(&mut header, headers::STREAM_IDENTITY, &entry.stream.identity());
+        }
+        entry.hold(awaited, self.respond(&call, json).with_header(header), cx);
+    }
+
+    fn respond(self, call: &Call<'_>, json: Vec<u8>) -> PendingReply {
+        let reply = Bytes::copy_from_slice(self.reply.as_bytes());
+        PendingReply::new(call, self.account, reply, json)
+    }
+}
+
+/// What the reply to a request for a stream or consumer says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Announcement {
+    /// It was created.
+    Created,
+    /// It already existed as requested.
+    Exists,
+    /// It was updated.
+    Updated,
+}
+
+/// Replies to the deletion of a stream or consumer, once that is durable.
+pub(crate) fn announce_removal(
+    call: &Call<'_>,
+    removed: Result<Option<SyncTarget>, ApiError>,
+    requested: Option<ReplyTo<'_>>,
+    replies: &mut PendingReplies,
+    out: &mut dyn Host,
+) {
+    let Some(requested) = requested else { return };
+    let error = removed.as_ref().err().cloned();
+    let body = crate::api::responses::Success { success: error.is_none() };
+    let json = Response { kind: call.response_type(), error, body }.to_json();
+    replies.hold(removed.ok().flatten(), requested.respond(call, json), out);
+}
+
+fn success(call: &Call<'_>, body: impl serde::Serialize) -> Vec<u8> {
+    Response { kind: call.response_type(), error: None, body }.to_json()
+}

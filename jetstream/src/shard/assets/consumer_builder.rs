@@ -1,0 +1,119 @@
+//! Making the engine of a consumer. Every consumer is made here: a new one alone or in a cluster, a
+//! recovered one, and the successor of a replica.
+
+use crate::config::{ConsumerConfig, StorageType};
+use crate::consumer::store::ConsumerStore;
+use crate::consumer::store::files::ConsumerDirectory;
+use crate::consumer::store::state::ConsumerState;
+use crate::consumer::{
+    AlwaysInterested, Consumer, ConsumerContext, NewConsumer, ReplyInterest, Turn,
+};
+use crate::shard::ShardContext;
+use crate::shard::recovery::files::open_consumer;
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
+use crate::stream::Stream;
+use crate::types::StreamSequence;
+use crate::util::time::{DateTime, Timestamp};
+use std::sync::Arc;
+
+/// What opens a consumer's own store, on any thread.
+pub(crate) struct ConsumerFiles {
+    pub directory: Arc<ConsumerDirectory>,
+    /// That of its stream.
+    pub storage: StorageType,
+    pub name: String,
+    pub created: DateTime,
+    pub config: ConsumerConfig,
+}
+
+impl ConsumerFiles {
+    /// Opens or creates the store. It is in memory unless the consumer has files.
+    pub fn open(&self) -> StoreResult<ConsumerStore> {
+        open_consumer(&self.directory, self.storage, &self.name, self.created, self.config.clone())
+    }
+
+    /// The same, and stores the configuration in place of an earlier one.
+    pub fn open_updated(&self) -> StoreResult<ConsumerStore> {
+        let mut store = self.open()?;
+        store.update_config(self.config.clone())?;
+        Ok(store)
+    }
+}
+
+/// What a consumer takes from its stream and its shard, so that any thread can make it.
+pub(crate) struct ConsumerBuilder {
+    name: String,
+    created: DateTime,
+    context: Arc<ConsumerContext>,
+    seed: u64,
+    visible: StreamSequence,
+    stream_is_replicated: bool,
+    now: Timestamp,
+    /// It has run before.
+    pub recovering: bool,
+    /// Another server delivers.
+    pub asleep: bool,
+}
+
+impl ConsumerBuilder {
+    /// Fails if the account is gone.
+    pub fn new(
+        account: &str,
+        stream: &Stream,
+        (name, created): (&str, DateTime),
+        cx: &mut ShardContext<'_>,
+    ) -> StoreResult<ConsumerBuilder> {
+        Ok(ConsumerBuilder {
+            name: name.to_owned(),
+            created,
+            seed: cx.random.next(),
+            context: cx.accounts.get(account).ok_or(StoreError::Closed)?.context.clone(),
+            visible: stream.committed_sequence(),
+            stream_is_replicated: stream.is_replicated() || stream.config().num_replicas > 1,
+            now: cx.now,
+            recovering: false,
+            asleep: false,
+        })
+    }
+
+    /// Makes a consumer on an open store, which a replica has in memory. It starts with `state`,
+    /// unless the store has one.
+    pub fn build(
+        self,
+        messages: &mut dyn Store,
+        mut store: ConsumerStore,
+        mut state: Option<ConsumerState>,
+    ) -> StoreResult<Consumer> {
+        let committed = state.take_if(|_| self.asleep);
+        if let Some(state) = state.filter(|_| !store.has_state()) {
+            store.force_update(state, self.now)?;
+        }
+        let mut consumer = self.build_with(messages, store, &AlwaysInterested)?;
+        committed.map_or(Ok(()), |state| consumer.restore_committed(state))?;
+        Ok(consumer)
+    }
+
+    /// The same with the store's own state, and for the real `interest`.
+    pub fn build_with(
+        self,
+        messages: &mut dyn Store,
+        store: ConsumerStore,
+        interest: &dyn ReplyInterest,
+    ) -> StoreResult<Consumer> {
+        let mut turn = Turn { store: messages, interest, visible: self.visible, now: self.now };
+        let new = NewConsumer {
+            name: self.name,
+            created: self.created,
+            store,
+            context: self.context,
+            seed: self.seed,
+            // The interest watch reports that later.
+            active: false,
+            recovering: self.recovering,
+            asleep: self.asleep,
+            stream_is_replicated: self.stream_is_replicated,
+        };
+        Consumer::new(&mut turn, new)
+    }
+}

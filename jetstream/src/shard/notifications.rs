@@ -1,0 +1,127 @@
+//! Notifications for all consumers of a stream, which take several turns if those are many.
+
+use super::{ConsumerId, ConsumerSet};
+use crate::config::RetentionPolicy;
+use crate::consumer::Turn;
+use crate::consumer::index::filters as filters_of;
+use crate::store::filter::SubjectFilter;
+use crate::stream::Stream;
+use crate::types::StreamSequence;
+
+/// Many messages that were removed at once.
+pub(super) enum Removal {
+    Unknown,
+    /// Messages matching `filter` were purged; `first` is the first remaining match, or the next sequence.
+    Purge {
+        filter: SubjectFilter,
+        first: StreamSequence,
+    },
+}
+
+/// What a stream's consumers have not been notified of.
+///
+/// Invariant: every consumer learns of a removal before the next one begins.
+#[derive(Default)]
+pub(super) struct Notifications {
+    /// With the consumers that have not checked all their messages against it.
+    removal: Option<Box<(Removal, Vec<ConsumerId>)>>,
+    /// Consumers that do not know of a new retention policy yet.
+    unaware: Vec<ConsumerId>,
+}
+
+impl Notifications {
+    /// Whether consumers are still checking a removal.
+    pub fn has_removal(&self) -> bool {
+        self.removal.is_some()
+    }
+
+    #[cfg(test)]
+    pub fn has_unaware(&self) -> bool {
+        !self.unaware.is_empty()
+    }
+
+    pub fn begin_removal(&mut self, removal: Removal, consumers: &ConsumerSet) {
+        debug_assert!(!self.has_removal());
+        self.removal = Some(Box::new((removal, consumers.ids().collect())));
+    }
+
+    /// Has the next consumer check a bounded number of its messages against the removal. Returns
+    /// the consumer and that number; `None` if it is gone, or all have finished.
+    pub fn notify_removal(
+        &mut self,
+        consumers: &mut ConsumerSet,
+        turn: &mut Turn<'_>,
+    ) -> Option<(ConsumerId, usize)> {
+        self.removal.take_if(|removal| removal.1.is_empty());
+        let (removal, left) = self.removal.as_deref_mut()?;
+        let id = left.pop()?;
+        let consumer = &mut consumers.get_mut(id)?.consumer;
+        let checked = consumer.deliveries_under_way();
+        let is_done = match removal {
+            Removal::Unknown => consumer.removed_many(turn),
+            Removal::Purge { filter, first } => {
+                let subject = filter.as_subject().and_then(|it| std::str::from_utf8(it).ok());
+                consumer.purged(turn, subject, *first)
+            }
+        };
+        left.extend((!is_done).then_some(id));
+        Some((id, checked))
+    }
+
+    /// Begins to notify the consumers of the stream's new retention policy.
+    pub fn begin_retention(&mut self, stream: &mut Stream, consumers: &ConsumerSet) {
+        self.unaware = consumers.ids().collect();
+        stream.restart_interest(consumers.is_empty());
+    }
+
+    /// Notifies the next consumer of that policy, and the stream of that consumer's filters. Returns how many
+    /// notifications that were; `None` if all consumers know.
+    pub fn notify_retention(
+        &mut self,
+        stream: &mut Stream,
+        consumers: &mut ConsumerSet,
+    ) -> Option<usize> {
+        let id = self.unaware.pop()?;
+        let (retention, mut notified) = (stream.config().retention, 1);
+        let count = consumers.public_count() as u64;
+        if let Some(entry) = consumers.get_mut(id) {
+            entry.consumer.follow_retention(retention);
+            if retention == RetentionPolicy::Interest {
+                for filter in filters_of(entry.consumer.config()) {
+                    stream.record_interest(filter.as_bytes(), true, count);
+                    notified += 1;
+                }
+            }
+        }
+        if self.unaware.is_empty() {
+            self.unaware = Vec::new();
+            stream.complete_interest();
+        }
+        Some(notified)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consumer::AlwaysInterested;
+    use crate::shard::consumer_set::tests::{entry, store};
+    use crate::util::time::Timestamp;
+
+    #[test]
+    fn a_removal_reaches_each_consumer_that_is_left_once() {
+        let (mut set, mut notifications) = (ConsumerSet::new(), Notifications::default());
+        for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
+            set.insert(entry(id, name, false));
+        }
+        notifications.begin_removal(Removal::Unknown, &set);
+        set.remove(ConsumerId::new(2));
+        let (store, visible, now) = (&mut store(), StreamSequence::ZERO, Timestamp::ZERO);
+        let mut turn = Turn { store, interest: &AlwaysInterested, visible, now };
+        let mut notified = Vec::new();
+        while notifications.has_removal() {
+            notified.extend(notifications.notify_removal(&mut set, &mut turn).map(|it| it.0.get()));
+        }
+        assert_eq!(notified, [3, 1]);
+    }
+}

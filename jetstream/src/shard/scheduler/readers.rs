@@ -1,0 +1,98 @@
+//! Who may lease a stream's store next, in order to read.
+
+use super::run_queue::{RunQueue, Runnable};
+use super::store_queue::StoreQueue;
+use crate::store::{Access, Store};
+
+/// How many accesses are remembered as prefetched: more than can wait for one stream at the same time.
+const MAX_PREFETCHED: usize = 16;
+
+/// Who needs a job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reader {
+    /// The message whose turn it is.
+    Message,
+    /// A consumer, or the rest of a direct get. It waits in the [`RunQueue`].
+    Queued,
+    /// The cluster, which applies, reviews or copies messages after each turn of the engine.
+    Replica,
+}
+
+/// The turns of those who lease a stream's store to read.
+///
+/// Invariant: a reader that was refused has its turn before the replica's next, and the other way round.
+#[derive(Default)]
+pub(crate) struct Readers {
+    /// Accesses whose blocks a job has loaded, and that were not repeated yet.
+    prefetched: Vec<Access<'static>>,
+    /// Set if the replica has had the store since the last reader. It then leaves the store to the readers that were
+    /// refused, until the engine has served this many of its queue.
+    readers_first_until: Option<u64>,
+    /// The replica has been refused, and has not had a try with a free store since.
+    is_replica_refused: bool,
+}
+
+impl Readers {
+    /// Whether a job should load blocks before `access`. Right after such a job the answer is no, so that a block
+    /// which cannot be loaded, or does not stay, stops nothing for good.
+    pub fn needs_prefetch(&mut self, access: &Access<'_>, store: &mut dyn Store) -> bool {
+        let known = self.prefetched.iter().position(|known| known == access);
+        known.map(|position| self.prefetched.remove(position)).is_none() && !store.is_cached(access)
+    }
+
+    pub fn record_prefetch(&mut self, access: Access<'static>) {
+        self.prefetched.truncate(MAX_PREFETCHED - 1);
+        self.prefetched.insert(0, access);
+    }
+
+    /// Decides who may lease the store after a job of `reader`.
+    pub fn end_lease(&mut self, reader: Reader, queue: &mut StoreQueue) {
+        if reader != Reader::Message {
+            queue.owe_turn();
+            self.readers_first_until = (reader == Reader::Replica).then_some(0);
+        }
+    }
+
+    /// Queues a reader that may still need a job.
+    pub fn push(&mut self, reader: Runnable, queue: &StoreQueue, ready: &mut RunQueue) {
+        ready.push(reader);
+        if !queue.can_lend_to_reader()
+            && let Some(until) = &mut self.readers_first_until
+        {
+            *until = ready.queued();
+        }
+    }
+
+    /// Whether the replica may lease the store, if that `is_free`.
+    pub fn admits_replica(&mut self, is_free: bool, ready: &RunQueue) -> bool {
+        self.is_replica_refused = !is_free || self.readers_first_until > Some(ready.served());
+        !self.is_replica_refused
+    }
+
+    /// Whether the engine's turn must end, so that the next reader does not take the store before a refused replica.
+    pub fn yields_to_replica(&mut self, queue: &StoreQueue) -> bool {
+        queue.can_lend_to_reader() && std::mem::take(&mut self.is_replica_refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::scheduler::store_queue::Backlog;
+    use crate::shard::{ConsumerId, StreamId};
+
+    #[test]
+    fn a_refused_reader_and_the_replica_take_turns() {
+        let (mut readers, mut ready) = (Readers::default(), RunQueue::default());
+        let mut queue = StoreQueue::new(StreamId::new(1));
+        assert!(readers.admits_replica(true, &ready) && queue.begin_lease(&Backlog::default()));
+        queue.end_lease();
+        readers.end_lease(Reader::Replica, &mut queue);
+        readers.push(Runnable::Consumer(ConsumerId::new(2)), &queue, &mut ready);
+        assert!(queue.pop().is_none());
+        assert!(!readers.admits_replica(true, &ready), "the consumer is first");
+        assert!(readers.yields_to_replica(&queue) && !readers.yields_to_replica(&queue));
+        ready.pop();
+        assert!(readers.admits_replica(true, &ready));
+    }
+}
