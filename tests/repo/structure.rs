@@ -1,4 +1,4 @@
-//! The two types that own a shard's parts stay small (ARCHITECTURE.md, "Where things are in a shard"):
+//! The types that own a shard's parts stay small (ARCHITECTURE.md, "Where things are in a shard"):
 //! new state and new behaviour belong to one of the parts.
 
 use super::layers::{files, identifier};
@@ -7,6 +7,15 @@ use std::path::Path;
 const MAX_FIELDS: usize = 25;
 const MAX_METHODS: usize = 150;
 const MAX_FILES: usize = 12;
+
+/// Each type with its folder, and how many of its fields other modules may see.
+const OWNERS: [(&str, &str, usize); 5] = [
+    ("jetstream/src/shard", "Shard", 0),
+    ("jetstream/src/shard", "StreamEntry", 12),
+    ("cluster/src/shard", "ClusterState", 0),
+    ("cluster/src/shard", "Replicas", 0),
+    ("cluster/src/shard", "StreamReplica", 0),
+];
 
 /// The lines one level inside the top-level blocks of formatted code whose first line `is_wanted`.
 fn members(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
@@ -21,29 +30,32 @@ fn members(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
     found
 }
 
-/// The fields and the inherent methods of the type `name` in one file.
-fn count(text: &str, name: &str) -> (usize, usize) {
+/// The fields, those of them that are not private, and the inherent methods of the type `name` in one file.
+fn count(text: &str, name: &str) -> (usize, usize, usize) {
     let is_named = |rest: &str| identifier(rest) == name;
     let fields = members(text, |line| line.split("struct ").nth(1).is_some_and(is_named));
     let methods = members(text, |line| line.strip_prefix("impl ").is_some_and(is_named));
-    (fields.len(), methods.iter().filter(|line| line.contains("fn ")).count())
+    let shared = fields.iter().filter(|line| identifier(line) == "pub").count();
+    (fields.len(), shared, methods.iter().filter(|line| line.contains("fn ")).count())
 }
 
 #[test]
 fn the_types_of_a_shard_stay_within_their_limits() {
-    for (dir, name) in [("jetstream/src/shard", "Shard"), ("cluster/src/shard", "ClusterState")] {
+    for (dir, name, max_shared) in OWNERS {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
-        let (mut fields, mut methods, mut spread) = (0, 0, 0);
+        let (mut fields, mut shared, mut methods, mut spread) = (0, 0, 0, 0);
         for (path, text) in files(&root) {
             if !path.starts_with(root.join("tests")) && !path.ends_with("tests.rs") {
-                let (own_fields, own_methods) = count(&text, name);
+                let (own_fields, own_shared, own_methods) = count(&text, name);
                 fields += own_fields;
+                shared += own_shared;
                 methods += own_methods;
                 spread += usize::from(own_methods > 0);
             }
         }
         assert!((1..=MAX_FIELDS).contains(&fields), "{name} has {fields} fields");
         assert!((1..=MAX_METHODS).contains(&methods), "{name} has {methods} methods");
+        assert!(shared <= max_shared, "{name} has {shared} fields that are not private");
         assert!(spread <= MAX_FILES, "{name} has methods in {spread} files");
     }
 }
@@ -54,5 +66,5 @@ fn only_the_members_of_the_named_type_are_counted() {
                 struct AB {\n    c: u8,\n}\n\
                 impl A {\n    pub fn one(\n        &self,\n    ) {\n        fn inner() {}\n    }\n}\n\
                 impl AB {\n    fn other() {}\n}\n";
-    assert_eq!(count(text, "A"), (2, 1));
+    assert_eq!(count(text, "A"), (2, 1, 1));
 }

@@ -7,7 +7,8 @@ use super::assets::changes::{ChangeQueue, Origin};
 use super::exchange::{Shards, Shared};
 use super::groups::Groups;
 use super::meta::state::Meta;
-use super::replica::repair;
+use super::replica::Worklists;
+use super::replica::streams::repair;
 use super::{Settings, meta};
 use crate::meta::nodes::{Nodes, peer_id};
 use crate::meta::op::Op;
@@ -41,6 +42,7 @@ pub(crate) struct Services {
     pub meta: Meta,
     pub changes: ChangeQueue,
     pub shards: Shards,
+    pub work: Worklists,
 }
 
 impl Services {
@@ -61,6 +63,7 @@ impl Services {
             nodes,
             meta: Meta::new(GroupId::default()),
             changes: ChangeQueue::default(),
+            work: Worklists::default(),
             shards: Shards::new(shard, shared, &settings),
             settings,
         }
@@ -72,24 +75,22 @@ impl Services {
         now: Timestamp,
         out: &'a mut dyn Host,
     ) -> ClusterContext<'a> {
-        let Services { settings, own, since, random, groups, nodes, meta, changes, shards } = self;
-        let (time, shard, own, since) =
-            (now.saturating_since(*since), engine.shard(), *own, *since);
         ClusterContext {
+            shard: engine.shard(),
             engine,
             now,
-            time,
+            time: now.saturating_since(self.since),
             out,
-            settings,
-            own,
-            shard,
-            since,
-            random,
-            groups,
-            nodes,
-            meta,
-            changes,
-            shards,
+            settings: &self.settings,
+            own: self.own,
+            since: self.since,
+            random: &mut self.random,
+            groups: &mut self.groups,
+            nodes: &mut self.nodes,
+            meta: &mut self.meta,
+            changes: &mut self.changes,
+            shards: &mut self.shards,
+            work: &mut self.work,
         }
     }
 }
@@ -112,6 +113,7 @@ pub(crate) struct ClusterContext<'a> {
     pub meta: &'a mut Meta,
     pub changes: &'a mut ChangeQueue,
     pub shards: &'a mut Shards,
+    pub work: &'a mut Worklists,
 }
 
 impl ClusterContext<'_> {

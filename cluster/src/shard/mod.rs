@@ -65,8 +65,8 @@ use monitor::usage::Usage;
 pub use replica::compaction::Compaction;
 use replica::disk_reserve::{DiskReserve, FULL_SUBJECT};
 use replica::publish_credit::{self, OwedCredit};
-pub use replica::repair::RepairCounts;
 pub use replica::scrub::Scrub;
+pub use replica::streams::repair::RepairCounts;
 pub use settings::Settings;
 use std::sync::Arc;
 
@@ -290,14 +290,18 @@ impl ServerShard {
 
     /// Counters of repairs and the scrub; `None` on a single server.
     pub fn repair_counts(&self) -> Option<RepairCounts> {
-        self.cluster.as_ref().map(|cluster| cluster.state.assets.replicas().repair_counts())
+        self.cluster.as_ref().map(|cluster| cluster.services.work.repair_counts())
     }
 
     /// As [`Shard::debug_check`], with the invariants of the shard's replicas.
     pub fn debug_check(&self) {
         self.engine.debug_check_with(|| {
             if let Some(cluster) = &self.cluster {
-                cluster.state.assets.replicas().check_invariants(&self.engine);
+                cluster
+                    .state
+                    .assets
+                    .replicas()
+                    .check_invariants(&cluster.services.work, &self.engine);
             }
         });
     }
@@ -438,7 +442,7 @@ impl ClusterState {
             subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
             subjects.extend([
                 replica::pull_requests::subject(cx.own),
-                replica::repair::subject(cx.own),
+                replica::streams::repair::subject(cx.own),
             ]);
         }
         // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
@@ -636,7 +640,7 @@ impl ClusterState {
             services.groups.deadline(),
             self.assets.migrations().deadline(),
             self.router.deadline(),
-            (!services.shards.is_meta_shard()).then(|| self.assets.replicas().deadline()),
+            (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.inactive_consumers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);

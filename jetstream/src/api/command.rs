@@ -19,6 +19,7 @@ use super::{level, shapes};
 use crate::config::StreamConfig;
 use crate::consumer::config::request;
 use crate::consumer::config::validate::is_valid_group;
+use crate::headers;
 use crate::spelling::{CONSUMER_KEYS, RATE_LIMIT_KEYS, mistaken_extension};
 use crate::stream::GetRequest;
 use crate::util::time::DateTime;
@@ -359,4 +360,14 @@ pub fn error_response(call: &Call<'_>, kind: String, error: ApiError) -> Vec<u8>
         }
         _ => with(head, EmptyBody {}),
     }
+}
+
+/// Refuses a source whose request means an earlier stream of this name, so that it starts over.
+///
+/// # Errors
+/// When `header` names another identity than the stream's.
+pub fn check_identity(identity: &str, header: &[u8]) -> Result<(), ApiError> {
+    let meant = headers::value(header, headers::STREAM_IDENTITY).unwrap_or_default();
+    let is_meant = meant.is_empty() || meant == identity.as_bytes();
+    is_meant.then_some(()).ok_or_else(|| ErrorKind::ConsumerStreamIdentityMismatch.with(identity))
 }

@@ -342,6 +342,16 @@ pub struct Paused {
     pub pause_remaining: i64,
 }
 
+impl Paused {
+    /// The pause of a consumer with this configuration.
+    pub fn new(config: &crate::config::ConsumerConfig, now: Timestamp) -> Paused {
+        let pause_until = config.pause_until.unwrap_or(DateTime::ZERO);
+        let left = config.pause_until.map(|until| until.to_timestamp().saturating_since(now));
+        let left = left.map_or(0, |left| i64::try_from(left.as_nanos()).unwrap_or(i64::MAX));
+        Paused { paused: left > 0, pause_until, pause_remaining: left }
+    }
+}
+
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
 fn is_zero(n: &i64) -> bool {
     *n == 0

@@ -255,12 +255,12 @@ impl Consumer {
                 self.progress.record_redelivery(sequence);
             }
             Origin::SkipList => {
-                self.num_pending -= 1;
+                self.num_pending.decrement();
                 self.progress.next_stream = sequence.next();
                 self.skip(sequence);
             }
             Origin::Stream => {
-                self.num_pending -= 1;
+                self.num_pending.decrement();
                 self.progress.next_stream = sequence.next();
             }
         }

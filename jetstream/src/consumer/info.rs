@@ -207,11 +207,10 @@ impl Consumer {
         let state = turn.store.fast_state();
         let next = self.progress.next_stream;
         if next > state.last_seq {
-            self.num_pending = 0;
-        } else if self.num_pending > 0 {
+            self.num_pending.set(0);
+        } else if self.num_pending.get() > 0 {
             let ahead = state.last_seq.get().saturating_sub(next.get()).saturating_add(1);
-            let max = i64::try_from(state.messages.min(ahead)).unwrap_or(i64::MAX);
-            self.num_pending = self.num_pending.min(max);
+            self.num_pending.set(self.num_pending.get().min(state.messages).min(ahead));
         }
     }
 }

@@ -76,6 +76,7 @@ use advisory::{Advisory, Event};
 use bytes::Bytes;
 use dead_letters::DeadLetters;
 use flow_control::FlowControl;
+use num_pending::NumPending;
 use pacing::Pacing;
 use pending_scan::Pass;
 use progress::Progress;
@@ -177,14 +178,7 @@ pub struct Consumer {
     index_state: IndexState,
     /// Pending messages on their way to the `dead_letter_subject`, if there is one.
     dead_letters: Option<Box<DeadLetters>>,
-    /// Messages still to be delivered. May be negative while the count is out of date.
-    num_pending: i64,
-    /// The last sequence included in the last full count.
-    counted_through: StreamSequence,
-    /// The driver must recount `num_pending`, which is too slow to do inline.
-    uncounted: bool,
-    /// A count computed in advance for the next update or reset.
-    prepared: Option<Box<Counted>>,
+    num_pending: NumPending,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
 
@@ -281,10 +275,7 @@ impl Consumer {
             subject_order: None,
             index_state: IndexState::Current,
             dead_letters: None,
-            num_pending: 0,
-            counted_through: StreamSequence::ZERO,
-            uncounted: false,
-            prepared: None,
+            num_pending: NumPending::default(),
             last_delivery: None,
             last_ack: None,
             mode,
@@ -355,7 +346,7 @@ impl Consumer {
         self.forget_removed_redeliveries(turn);
         if recovering {
             // Lists and monitoring show this upper bound until a task has counted.
-            self.num_pending = i64::try_from(turn.store.fast_state().messages).unwrap_or(i64::MAX);
+            self.num_pending.set(turn.store.fast_state().messages);
             self.recount(turn);
         } else {
             self.count_pending(turn);

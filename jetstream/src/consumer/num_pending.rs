@@ -56,6 +56,48 @@ impl Count {
     }
 }
 
+/// The number of messages that a consumer has not delivered yet.
+///
+/// Invariant: a stored message counts once, by a full count or by [`NumPending::stored`].
+#[derive(Default)]
+pub(super) struct NumPending {
+    /// May be negative while the count is out of date.
+    count: i64,
+    /// The last sequence included in the last full count.
+    counted_through: StreamSequence,
+    /// The driver must count anew, which is too slow to do inline.
+    is_stale: bool,
+    /// A count computed in advance for the update or reset that is running.
+    prepared: Option<Box<Counted>>,
+}
+
+impl NumPending {
+    pub fn get(&self) -> u64 {
+        u64::try_from(self.count).unwrap_or(0)
+    }
+
+    /// Counts a matching message, unless the last full count has.
+    pub fn stored(&mut self, sequence: StreamSequence) {
+        self.count += i64::from(sequence > self.counted_through);
+    }
+
+    /// A message was delivered or removed.
+    pub fn decrement(&mut self) {
+        self.count -= 1;
+    }
+
+    pub fn set(&mut self, count: u64) {
+        self.count = i64::try_from(count).unwrap_or(i64::MAX);
+    }
+
+    /// The consumer is past `last`, the stream's last message.
+    pub fn reached_end(&mut self, last: StreamSequence) {
+        if self.count != 0 {
+            (self.count, self.counted_through) = (0, last);
+        }
+    }
+}
+
 impl Consumer {
     fn count_from(&self, from: StreamSequence) -> Count {
         let last_per_subject = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
@@ -65,12 +107,13 @@ impl Consumer {
     /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before anything else happens
     /// to the consumer or its stream.
     pub fn needs_task(&self) -> bool {
-        (self.uncounted || self.index_state == IndexState::Wanted) && !self.closed
+        (self.num_pending.is_stale || self.index_state == IndexState::Wanted) && !self.closed
     }
 
     /// The count that the driver should run, if any.
     pub fn wanted_count(&self) -> Option<Count> {
-        (self.uncounted && !self.closed).then(|| self.count_from(self.progress.next_stream))
+        (self.num_pending.is_stale && !self.closed)
+            .then(|| self.count_from(self.progress.next_stream))
     }
 
     /// Applies the result of [`Consumer::wanted_count`], unless the consumer wants another by now.
@@ -81,7 +124,7 @@ impl Consumer {
     }
 
     fn set_count(&mut self, counted: Counted) {
-        self.uncounted = false;
+        self.num_pending.is_stale = false;
         self.set_pending(counted.pending);
     }
 
@@ -113,20 +156,22 @@ impl Consumer {
         counted: Option<Counted>,
         change: impl FnOnce(&mut Consumer) -> R,
     ) -> R {
-        self.prepared = counted.map(Box::new);
+        self.num_pending.prepared = counted.map(Box::new);
         let result = change(self);
-        self.prepared = None;
+        self.num_pending.prepared = None;
         result
     }
 
     /// Counts the messages to be delivered anew, or has the driver do it where that takes long.
     pub(super) fn recount(&mut self, turn: &mut Turn<'_>) {
         let count = self.count_from(self.progress.next_stream);
-        if let Some(prepared) = self.prepared.as_ref().filter(|known| known.count == count) {
+        if let Some(prepared) =
+            self.num_pending.prepared.as_ref().filter(|known| known.count == count)
+        {
             let counted = Counted::clone(prepared);
             self.set_count(counted);
         } else if count.takes_long(turn.store) {
-            self.uncounted = true;
+            self.num_pending.is_stale = true;
         } else {
             self.count_pending(turn);
         }
@@ -141,8 +186,8 @@ impl Consumer {
     fn set_pending(&mut self, pending: StoreResult<Pending>) {
         match pending {
             Ok(pending) => {
-                self.num_pending = i64::try_from(pending.total).unwrap_or(i64::MAX);
-                self.counted_through = pending.valid_through;
+                self.num_pending.set(pending.total);
+                self.num_pending.counted_through = pending.valid_through;
             }
             Err(error) => {
                 let text = format!(
@@ -161,5 +206,23 @@ impl Consumer {
         let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len());
         let lengths = [self.progress.pending.len(), self.progress.redelivered.len(), listed];
         lengths.into_iter().map(|len| len.min(MAX_CHECKED_PER_TURN)).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_counts_once_and_the_end_of_the_stream_corrects_a_wrong_count() {
+        let mut pending =
+            NumPending { count: 2, counted_through: 5.into(), ..NumPending::default() };
+        (4..=6).for_each(|sequence| pending.stored(sequence.into()));
+        assert_eq!(pending.get(), 3);
+        (0..4).for_each(|_| pending.decrement());
+        assert_eq!(pending.get(), 0);
+        pending.reached_end(7.into());
+        (7..=8).for_each(|sequence| pending.stored(sequence.into()));
+        assert_eq!(pending.get(), 1);
     }
 }

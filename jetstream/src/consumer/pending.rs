@@ -282,15 +282,14 @@ impl Consumer {
 
     /// Messages to be delivered, held ones included.
     pub(super) fn num_pending(&self) -> u64 {
-        u64::try_from(self.num_pending).unwrap_or(0) + self.num_held() as u64
+        self.num_pending.get() + self.num_held() as u64
     }
 
     /// Resets `num_pending` to zero if the consumer is past the stream's last message.
     pub(super) fn reached_end(&mut self, turn: &mut Turn<'_>) {
         let last = turn.store.fast_state().last_seq;
-        if self.progress.next_stream > last && self.num_pending != 0 {
-            self.num_pending = 0;
-            self.counted_through = last;
+        if self.progress.next_stream > last {
+            self.num_pending.reached_end(last);
         }
     }
 }

@@ -30,9 +30,7 @@ impl Consumer {
         if self.is_silent() || !self.filter.matches(subject) {
             return;
         }
-        if sequence > self.counted_through {
-            self.num_pending += 1;
-        }
+        self.num_pending.stored(sequence);
         if sequence < self.progress.next_stream {
             return;
         }
@@ -81,10 +79,10 @@ impl Consumer {
         {
             // Of what was there at the start, only the last of each subject are counted.
             if self.skip(sequence) {
-                self.num_pending -= 1;
+                self.num_pending.decrement();
             }
         } else if sequence >= self.progress.next_stream && self.filter.matches(subject) {
-            self.num_pending -= 1;
+            self.num_pending.decrement();
         }
     }
 

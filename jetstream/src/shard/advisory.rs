@@ -9,11 +9,18 @@ use serde::Serialize;
 
 const AUDIT_SUBJECT: &str = "$JS.EVENT.ADVISORY.API";
 
+/// The fields that every advisory begins with, and its own.
 #[derive(Serialize)]
-struct Audit<'a> {
-    r#type: &'static str,
+struct Advisory<T> {
+    r#type: String,
     id: String,
     timestamp: Timestamp,
+    #[serde(flatten)]
+    body: T,
+}
+
+#[derive(Serialize)]
+struct Audit<'a> {
     server: &'a str,
     client: serde_json::Value,
     subject: String,
@@ -26,9 +33,6 @@ struct Audit<'a> {
 
 #[derive(Serialize)]
 struct OutOfSpace<'a> {
-    r#type: &'static str,
-    id: String,
-    timestamp: Timestamp,
     server: &'a str,
     server_id: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -48,9 +52,6 @@ pub(super) struct DroppedRequests {
 
 #[derive(Serialize)]
 struct LimitReached<'a> {
-    r#type: &'static str,
-    id: String,
-    timestamp: Timestamp,
     server: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     domain: Option<&'a str>,
@@ -60,9 +61,6 @@ struct LimitReached<'a> {
 /// A snapshot or a restore began or ended.
 #[derive(Serialize)]
 struct Transfer<'a> {
-    r#type: &'static str,
-    id: String,
-    timestamp: Timestamp,
     stream: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'a StreamState>,
@@ -93,6 +91,12 @@ pub(super) enum TransferEvent<'a> {
 }
 
 impl ShardContext<'_> {
+    fn advisory(&mut self, kind: &str, body: impl Serialize) -> Vec<u8> {
+        let r#type = format!("io.nats.jetstream.advisory.v1.{kind}");
+        let advisory = Advisory { r#type, id: self.random.id(), timestamp: self.now, body };
+        gojson::to_vec(&advisory).unwrap_or_default()
+    }
+
     /// Publishes a snapshot or restore advisory, if it has interest.
     pub(super) fn advise_transfer(
         &mut self,
@@ -101,48 +105,25 @@ impl ShardContext<'_> {
         event: TransferEvent<'_>,
         client: &serde_json::Value,
     ) {
-        let (token, r#type) = match event {
-            TransferEvent::SnapshotCreate(_) => {
-                ("SNAPSHOT_CREATE", "io.nats.jetstream.advisory.v1.snapshot_create")
+        let (kind, state, start, bytes, error) = match event {
+            TransferEvent::SnapshotCreate(state) => {
+                ("snapshot_create", Some(state), None, None, None)
             }
-            TransferEvent::SnapshotComplete(..) => {
-                ("SNAPSHOT_COMPLETE", "io.nats.jetstream.advisory.v1.snapshot_complete")
+            TransferEvent::SnapshotComplete(start, error) => {
+                ("snapshot_complete", None, Some(start), None, error)
             }
-            TransferEvent::RestoreCreate => {
-                ("RESTORE_CREATE", "io.nats.jetstream.advisory.v1.restore_create")
-            }
-            TransferEvent::RestoreComplete(..) => {
-                ("RESTORE_COMPLETE", "io.nats.jetstream.advisory.v1.restore_complete")
+            TransferEvent::RestoreCreate => ("restore_create", None, None, None, None),
+            TransferEvent::RestoreComplete(start, bytes) => {
+                ("restore_complete", None, Some(start), Some(bytes), None)
             }
         };
-        let subject = format!("$JS.EVENT.ADVISORY.STREAM.{token}.{stream}");
+        let subject = format!("$JS.EVENT.ADVISORY.STREAM.{}.{stream}", kind.to_uppercase());
         if !self.out.has_interest(account, subject.as_bytes()) {
             return;
         }
-        let mut error = None;
-        let (state, start, bytes) = match event {
-            TransferEvent::SnapshotCreate(state) => (Some(state), None, None),
-            TransferEvent::SnapshotComplete(start, failed) => {
-                error = failed;
-                (None, Some(start), None)
-            }
-            TransferEvent::RestoreCreate => (None, None, None),
-            TransferEvent::RestoreComplete(start, bytes) => (None, Some(start), Some(bytes)),
-        };
-        let advisory = Transfer {
-            r#type,
-            id: self.random.id(),
-            timestamp: self.now,
-            stream,
-            state,
-            start,
-            end: start.map(|_| self.now),
-            bytes,
-            client,
-            domain: self.settings.domain.as_deref(),
-            error,
-        };
-        let json = gojson::to_vec(&advisory).unwrap_or_default();
+        let (end, domain) = (start.map(|_| self.now), self.settings.domain.as_deref());
+        let json = self
+            .advisory(kind, Transfer { stream, state, start, end, bytes, client, domain, error });
         self.out.send(account, ClientId::API, Outgoing::plain(subject.as_bytes(), &json));
     }
 
@@ -152,11 +133,7 @@ impl ShardContext<'_> {
         if !self.out.has_interest(account, AUDIT_SUBJECT.as_bytes()) {
             return;
         }
-        let id = self.random.id();
         let audit = Audit {
-            r#type: "io.nats.jetstream.advisory.v1.api_audit",
-            id,
-            timestamp: self.now,
             server: &self.settings.server_name,
             client: requester.info(),
             subject: subject.to_owned(),
@@ -164,7 +141,7 @@ impl ShardContext<'_> {
             response: &String::from_utf8_lossy(response),
             domain: self.settings.domain.as_deref(),
         };
-        let json = gojson::to_vec(&audit).unwrap_or_default();
+        let json = self.advisory("api_audit", audit);
         self.out.send(account, ClientId::API, Outgoing::plain(AUDIT_SUBJECT.as_bytes(), &json));
     }
 
@@ -174,30 +151,24 @@ impl ShardContext<'_> {
         let text = format!("{queue} limit reached, dropping {count} requests");
         self.out.log(super::Level::Warn, &text);
         let advisory = LimitReached {
-            r#type: "io.nats.jetstream.advisory.v1.api_limit_reached",
-            id: self.random.id(),
-            timestamp: self.now,
             server: &self.settings.server_name,
             domain: self.settings.domain.as_deref(),
             dropped: count,
         };
-        let json = gojson::to_vec(&advisory).unwrap_or_default();
+        let json = self.advisory("api_limit_reached", advisory);
         self.out.send_system("$JS.EVENT.ADVISORY.API.LIMIT_REACHED", &json);
     }
 
     /// Tells the system account that the disk is full.
     pub(super) fn advise_out_of_space(&mut self, stream: &str) {
         let advisory = OutOfSpace {
-            r#type: "io.nats.jetstream.advisory.v1.server_out_of_space",
-            id: self.random.id(),
-            timestamp: self.now,
             server: &self.settings.server_name,
             server_id: &self.settings.server_id,
             stream,
             cluster: &self.settings.cluster,
             domain: self.settings.domain.as_deref(),
         };
-        let json = gojson::to_vec(&advisory).unwrap_or_default();
+        let json = self.advisory("server_out_of_space", advisory);
         self.out.send_system("$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE", &json);
     }
 }

@@ -1,7 +1,7 @@
 //! The consumers of one stream.
 
 use super::commit::pending_replies::PendingReply;
-use super::replica::consumer::Unsent;
+use super::entry::consumer_replica::Unsent;
 use super::{ById, ConsumerId, StreamId};
 use crate::api::responses::ClusterInfo;
 use crate::backup::ConsumerBackup;

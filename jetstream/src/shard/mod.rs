@@ -28,15 +28,13 @@ mod catalog;
 mod commit;
 mod consumer_set;
 mod context;
-mod effects;
 mod entry;
 mod exchange;
 mod host;
 mod ids;
 mod monitor;
-mod notifications;
+mod outbox;
 mod recovery;
-mod replica;
 mod scheduler;
 mod settings;
 mod timers;
@@ -52,11 +50,12 @@ pub use accounts::usage::Tiers;
 pub use api::announce::{Announcement, ReplyTo};
 pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
-pub use assets::delete::Closing;
 pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
 pub use consumer_set::{ConsumerEntry, ConsumerSet};
 pub use context::ShardContext;
 pub use entry::StreamEntry;
+pub use entry::closing::Closing;
+pub use entry::consumer_replica::DecodedState;
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
 pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
 pub use ids::{
@@ -66,10 +65,9 @@ pub use monitor::{
     AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StoredStreams,
     StreamDetail, Totals, Unhealthy,
 };
+pub use outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use recovery::files::Files;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
-pub use replica::consumer::DecodedState;
-pub use replica::outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use scheduler::job::Job;
 pub use settings::{Commit, Keys, Settings};
 pub use tracing::Trace;

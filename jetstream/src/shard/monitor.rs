@@ -2,7 +2,6 @@
 
 use super::accounts::usage;
 use super::accounts::usage::UNTIERED;
-use super::api::info::InfoOptions;
 use super::recovery::paths;
 use super::{ConsumerId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use crate::api::responses::ClusterInfo;
@@ -425,7 +424,7 @@ impl StreamDetail {
         wanted: &DetailOptions,
         cx: &mut ShardContext<'_>,
     ) -> StreamDetail {
-        let info = entry.stream_info(InfoOptions { cluster: true, ..InfoOptions::default() }, cx);
+        let info = entry.listed_stream(cx);
         let name = entry.name.clone();
         // The info of a clustered stream counts the consumers of all servers.
         let public = entry.consumers.public_count();

@@ -4,7 +4,7 @@ use super::backup::restore::Restoring;
 use super::backup::snapshot::Snapshot;
 use super::scheduler::job::Outcome;
 use super::scheduler::run_queue::Runnable;
-use super::scheduler::store_queue::{Input, Phase};
+use super::scheduler::store_queue::Input;
 use super::timers::Asset;
 use super::{
     Host, Incoming, Job, Level, Requester, Shard, ShardMessage, StreamEntry, Target, Trace, Watcher,
@@ -167,8 +167,7 @@ impl Shard {
                     if self.entry(id).is_none_or(|it| !it.queue.is_open()) => {}
                 Some(Runnable::Stream(id)) => {
                     self.run_stream(id, now, out);
-                    if self.entry_mut(id).is_some_and(|it| it.readers.yields_to_replica(&it.queue))
-                    {
+                    if self.entry_mut(id).is_some_and(StreamEntry::yields_to_replica) {
                         return;
                     }
                 }
@@ -294,9 +293,7 @@ impl Shard {
     /// Stops the shard: notifies waiting clients, and closes the stores, in parallel where possible.
     pub fn stop(&mut self, now: Timestamp, out: &mut dyn Host) {
         // The effects that were left for later turns include acknowledgements of stored messages.
-        let has_effects = |it: &&StreamEntry| {
-            it.is_cut_short && !it.queue.is_leased() && it.queue.phase() == Phase::Running
-        };
+        let has_effects = |it: &&StreamEntry| it.has_effects();
         while let Some(id) = self.streams.values().filter(has_effects).map(StreamEntry::id).min() {
             self.with_stream(id, now, out, StreamEntry::catch_up);
             self.commit(now, out);

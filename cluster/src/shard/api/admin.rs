@@ -2,9 +2,9 @@
 //!
 //! Invariant: no other account is served, except for moves of its own streams.
 
-use super::request::Request;
+use super::request::{PendingRequest, Request};
 use super::stream::StreamApi;
-use crate::meta::assignment::{Requester, StreamAssignment};
+use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::{Group, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
@@ -20,20 +20,13 @@ use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
 use jetstream::api::responses::{EmptyBody, Initiated, Success};
 use jetstream::api::subjects::PREFIX;
 use jetstream::api::{level, shapes};
-use jetstream::shard::{Incoming, Level};
+use jetstream::shard::Level;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 const SERVER_REMOVE_RESPONSE: &str = "meta_server_remove_response";
 const SERVER_EVACUATE_RESPONSE: &str = "meta_server_evacuate_response";
 const ACCOUNT_PURGE_RESPONSE: &str = "account_purge_response";
-
-/// A request to remove a server, which is answered when the meta group has committed the removal.
-struct ServerRemoval {
-    peer: PeerId,
-    message: Incoming,
-    info: Value,
-}
 
 fn response_type(name: &str) -> String {
     format!("io.nats.jetstream.api.v1.{name}")
@@ -49,8 +42,8 @@ fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
 /// Serves these requests.
 #[derive(Default)]
 pub(crate) struct Admin {
-    /// The removal of a server that this leader has proposed.
-    removal: Option<ServerRemoval>,
+    /// The removal of a server that this leader has proposed, with its request.
+    removal: Option<(PeerId, PendingRequest)>,
 }
 
 impl Admin {
@@ -137,20 +130,15 @@ impl Admin {
             raft.remove_peer(peer, time, effects)
         });
         proposed.unwrap_or(Err(RaftError::Closed)).map_err(|e| ErrorKind::RaftGeneral.with(e))?;
-        let (message, info) = (request.message.clone(), request.info.clone());
-        self.removal = Some(ServerRemoval { peer, message, info });
+        self.removal = Some((peer, PendingRequest::new(request)));
         Ok(())
     }
 
     /// Answers the request once the meta group has committed a server's removal.
     pub fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
-        let removal = self.removal.take_if(|removal| removal.peer == peer);
-        if let Some(ServerRemoval { message, info, .. }) = removal {
-            let (account, subject) = (cx.settings.system_account.clone(), "$JS.API.SERVER.REMOVE");
-            let request =
-                Request { account, subject, message: &message, client: Requester::default(), info };
+        if let Some((_, request)) = self.removal.take_if(|(removed, _)| *removed == peer) {
             let kind = response_type(SERVER_REMOVE_RESPONSE);
-            request.respond(kind, None, Success { success: true }, cx);
+            request.resume(|it| it.respond(kind, None, Success { success: true }, cx));
         }
     }
 }
@@ -217,12 +205,9 @@ fn reply_after_leader_tasks(
     reconciler: &mut Reconciler,
     body: impl Serialize + Send + 'static,
 ) {
-    let (account, subject) = (request.account.clone(), request.subject.to_owned());
-    let (message, client, info) =
-        (request.message.clone(), request.client.clone(), request.info.clone());
+    let request = PendingRequest::new(request);
     reconciler.add_task(move |_, cx| {
-        let request = Request { account, subject: &subject, message: &message, client, info };
-        request.respond(response_type(name), None, body, cx);
+        request.resume(|it| it.respond(response_type(name), None, body, cx))
     });
 }
 

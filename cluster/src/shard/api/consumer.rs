@@ -13,17 +13,16 @@ use crate::meta::planner::{Departure, consumer_replicas};
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::meta::reconcile::propose_consumer_change;
+use jetstream::api::command::check_identity;
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::level;
 use jetstream::api::requests::{CreateConsumerRequest, PauseRequest};
 use jetstream::api::responses::Paused;
 use jetstream::api::subjects::{Call, ConsumerCall};
 use jetstream::config::ConsumerConfig;
-use jetstream::headers;
 use jetstream::shard::{Level, PlannedConsumer};
 use jetstream::stream::sourcing::names;
 use jetstream::util::time::DateTime;
-use std::time::Duration;
 
 /// The meta leader's work on one request about a consumer of `stream`.
 pub(super) struct ConsumerApi<'a> {
@@ -45,7 +44,10 @@ impl<'a> ConsumerApi<'a> {
         let account = &request.account;
         let parent = cx.meta.planned_stream(account, stream)?;
         if body.config.is_internal() {
-            check_identity(&parent, request)?;
+            check_identity(
+                &names::identity(parent.created.to_timestamp()),
+                &request.message.header,
+            )?;
         }
         let (name, config) = match cx.engine.context(cx.now, cx.out).plan_consumer(
             cx.meta.planned(),
@@ -105,13 +107,7 @@ impl<'a> ConsumerApi<'a> {
             body.pause_until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
         let level = config.required_api_level();
         level::set_required(&mut config.metadata, level);
-        let until = config.pause_until.map(DateTime::to_timestamp);
-        let left = until.map_or(Duration::ZERO, |until| until.saturating_since(cx.now));
-        let paused = Paused {
-            paused: !left.is_zero(),
-            pause_until: config.pause_until.unwrap_or(DateTime::ZERO),
-            pause_remaining: i64::try_from(left.as_nanos()).unwrap_or(i64::MAX),
-        };
+        let paused = Paused::new(&config, cx.now);
         let new = ConsumerAssignment { consumer: Proposed::new(config), ..old };
         cx.propose(Op::AssignConsumer(new));
         Ok(paused)
@@ -139,17 +135,6 @@ impl<'a> ConsumerApi<'a> {
         propose_consumer_change(ConsumerAssignment { group, ..old }, cx);
         request.reply_success(call, Ok(()), cx);
         Ok(())
-    }
-}
-
-/// Refuses a source that has read an earlier stream of this name, so that it starts over.
-fn check_identity(stream: &StreamAssignment, request: &Request<'_>) -> Result<(), ApiError> {
-    let identity = names::identity(stream.created.to_timestamp());
-    match headers::value(&request.message.header, headers::STREAM_IDENTITY) {
-        Some(meant) if !meant.is_empty() && meant != identity.as_bytes() => {
-            Err(ErrorKind::ConsumerStreamIdentityMismatch.with(identity))
-        }
-        _ => Ok(()),
     }
 }
 

@@ -5,7 +5,8 @@
 //!
 //! Invariant: each list is answered once, at the latest after the timeout.
 
-use super::request::{Request, RequestInfo};
+use super::inbox::{Inbox, RequestId};
+use super::request::{PendingRequest, Request};
 use crate::meta::convergence::Asset;
 use crate::raft::Time;
 use crate::raft::types::Index;
@@ -22,7 +23,7 @@ use jetstream::api::responses::{
 };
 use jetstream::api::subjects::{Call, StreamCall};
 use jetstream::gojson;
-use jetstream::shard::{ClientId, CompletedRequest, Incoming, Level, Outgoing};
+use jetstream::shard::{ClientId, Incoming, Level, Outgoing};
 use jetstream::types::StreamState;
 use jetstream::util::random::Random;
 use serde::Deserialize;
@@ -41,8 +42,7 @@ const MIN_LIST_BYTES: usize = 4 * MAX_ACCOUNT_BYTES / MAX_LISTS;
 
 /// A list that waits for replies.
 struct Pending {
-    request: Incoming,
-    client: Value,
+    request: PendingRequest,
     /// Why assets do not run on servers of this version.
     offline: BTreeMap<String, String>,
     /// Assets whose peers are all offline; they are listed as they are assigned.
@@ -62,10 +62,8 @@ struct Pending {
 
 /// All lists that wait for replies.
 pub(crate) struct Lists {
-    prefix: String,
-    subject: String,
-    last: u64,
-    pending: BTreeMap<u64, Pending>,
+    inbox: Inbox,
+    pending: BTreeMap<RequestId, Pending>,
 }
 
 /// The fields of a reply that name its asset.
@@ -84,26 +82,21 @@ struct Config {
 
 impl Lists {
     pub fn new(random: &mut Random) -> Lists {
-        let mut prefix = "$JSC.R.".to_owned();
-        random.append_name(8, &mut prefix);
-        prefix.push('.');
-        let subject = format!("{prefix}*");
-        Lists { prefix, subject, last: 0, pending: BTreeMap::new() }
+        Lists { inbox: Inbox::new("$JSC.R.".to_owned(), random), pending: BTreeMap::new() }
     }
 
     /// The subject of all answers.
     pub fn subject(&self) -> &str {
-        &self.subject
+        self.inbox.subject()
     }
 
     /// A subject for replies that belong to no list.
     pub fn new_inbox(&mut self) -> String {
-        self.last += 1;
-        format!("{}{}", self.prefix, self.last)
+        self.inbox.next().1
     }
 
     pub fn is_for(&self, subject: &str) -> bool {
-        subject.starts_with(&self.prefix)
+        self.inbox.contains(subject.as_bytes())
     }
 
     fn check_room(&self, account: &str) -> Result<(), ApiError> {
@@ -166,11 +159,9 @@ impl Lists {
             page.fit(found.map(|found| &found.assignment.stream.config))
         };
         let part = part.get(..page.limit).unwrap_or(part);
-        self.last += 1;
-        let id = self.last;
+        let (id, inbox) = self.inbox.next();
         let mut list = Pending {
-            request: request.message.clone(),
-            client: request.info.clone(),
+            request: PendingRequest::new(request),
             offline: BTreeMap::new(),
             unreachable: Vec::new(),
             kind: call.response_type(),
@@ -182,7 +173,6 @@ impl Lists {
             bytes: bytes.max(MIN_LIST_BYTES),
             account: request.account.clone(),
         };
-        let inbox = format!("{}{id}", self.prefix);
         let system = cx.settings.system_account.clone();
         for name in part {
             let asset = asset(name);
@@ -221,9 +211,7 @@ impl Lists {
 
     /// Adds a received answer to its list.
     pub fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
-        let number = message.subject.strip_prefix(self.prefix.as_bytes());
-        let number = number.and_then(|number| std::str::from_utf8(number).ok()?.parse().ok());
-        let Some(id) = number else { return };
+        let Some(id) = self.inbox.request_of(&message.subject) else { return };
         let Some(list) = self.pending.get_mut(&id) else { return };
         let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
         let name = if list.assets == "streams" { &named.config.name } else { &named.name };
@@ -386,9 +374,7 @@ pub(crate) fn info_requested(
 }
 
 fn end_list(list: Pending, cx: &mut ClusterContext<'_>) {
-    let Pending {
-        request, client, kind, assets, page, found, offline, unreachable, account, ..
-    } = list;
+    let Pending { request, kind, assets, page, found, offline, unreachable, .. } = list;
     let is_missing =
         |(name, found): (&String, &Option<Bytes>)| found.is_none().then(|| name.clone());
     let missing: Vec<String> = found.iter().filter_map(is_missing).chain(unreachable).collect();
@@ -397,16 +383,7 @@ fn end_list(list: Pending, cx: &mut ClusterContext<'_>) {
         Response { kind, error: None, body: List { page, missing, offline, ..empty } }.to_json();
     let found: Vec<Bytes> = found.into_values().flatten().collect();
     let json = with_assets(&json, assets, &found);
-    cx.send_response(&request.reply, &json);
-    let replied = CompletedRequest {
-        account: &account,
-        subject: &String::from_utf8_lossy(&request.subject),
-        request: &request.payload,
-        response: &json,
-        is_error: false,
-        requester: &RequestInfo(&client),
-    };
-    cx.engine_context().record_response(&replied);
+    request.resume(|it| it.send_and_record(&json, false, cx));
 }
 
 /// Splices the assets' JSON into an empty list response.

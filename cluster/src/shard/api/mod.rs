@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod consumer;
+mod inbox;
 pub(crate) mod large_requests;
 pub(crate) mod lists;
 pub(crate) mod relay;

@@ -11,6 +11,7 @@
 //! Invariant: a client gets at most one reply to a request, and no account displaces the requests
 //! of another.
 
+use super::inbox::{Inbox, RequestId};
 use crate::raft::Time;
 use crate::shard::Settings;
 use bytes::Bytes;
@@ -43,7 +44,7 @@ struct Waiting {
 /// The numbers of an account's requests, the oldest first, and their memory.
 #[derive(Default)]
 struct AccountRequests {
-    numbers: BTreeSet<u64>,
+    numbers: BTreeSet<RequestId>,
     bytes: usize,
 }
 
@@ -57,11 +58,8 @@ struct Held {
 
 /// The relayed requests that wait for replies, and the replies that wait for interest.
 pub(crate) struct Relay {
-    /// The prefix of the relay's reply subjects.
-    prefix: String,
-    subject: String,
-    last: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    inbox: Inbox,
+    waiting: BTreeMap<RequestId, Waiting>,
     held: Vec<Held>,
     next_look: Time,
     accounts: BTreeMap<String, AccountRequests>,
@@ -70,14 +68,8 @@ pub(crate) struct Relay {
 impl Relay {
     pub fn new(settings: &Settings, random: &mut Random) -> Relay {
         let hash = crate::meta::nodes::peer_id(&settings.server_id);
-        let mut prefix = format!("_R_.{hash}");
-        random.append_name(8, &mut prefix);
-        prefix.push('.');
-        let subject = format!("{prefix}*");
         Relay {
-            prefix,
-            subject,
-            last: 0,
+            inbox: Inbox::new(format!("_R_.{hash}"), random),
             waiting: BTreeMap::new(),
             held: Vec::new(),
             next_look: Time::ZERO,
@@ -87,7 +79,7 @@ impl Relay {
 
     /// The subject of all answers.
     pub fn subject(&self) -> &str {
-        &self.subject
+        self.inbox.subject()
     }
 
     /// Registers a client's request, and returns the reply subject to relay it with.
@@ -95,24 +87,23 @@ impl Relay {
         if request.reply.is_empty() {
             return Bytes::new();
         }
-        self.last += 1;
+        let (id, subject) = self.inbox.next();
         let creates = creates(&request.subject);
         // A copy, or the reply subject would keep its whole batch in memory.
         let reply = Bytes::copy_from_slice(&request.reply);
         let own = self.accounts.entry(account.to_owned()).or_default();
-        own.numbers.insert(self.last);
+        own.numbers.insert(id);
         own.bytes += reply.len() + OVERHEAD;
-        self.waiting
-            .insert(self.last, Waiting { account: account.to_owned(), reply, creates, sent: now });
+        self.waiting.insert(id, Waiting { account: account.to_owned(), reply, creates, sent: now });
         while let Some(own) = self.accounts.get(account).filter(|own| own.bytes > MAX_ACCOUNT_BYTES)
             && let Some(oldest) = own.numbers.first()
         {
             self.remove(*oldest);
         }
-        format!("{}{}", self.prefix, self.last).into()
+        subject.into()
     }
 
-    fn remove(&mut self, number: u64) -> Option<Waiting> {
+    fn remove(&mut self, number: RequestId) -> Option<Waiting> {
         let client = self.waiting.remove(&number)?;
         let own = self.accounts.get_mut(&client.account)?;
         own.numbers.remove(&number);
@@ -125,10 +116,10 @@ impl Relay {
 
     /// Forwards a reply to its client; `false` if the message is not for the relay.
     pub fn forward_reply(&mut self, response: &Incoming, now: Time, out: &mut dyn Host) -> bool {
-        let Some(number) = response.subject.strip_prefix(self.prefix.as_bytes()) else {
+        if !self.inbox.contains(&response.subject) {
             return false;
-        };
-        let number = std::str::from_utf8(number).ok().and_then(|number| number.parse().ok());
+        }
+        let number = self.inbox.request_of(&response.subject);
         let Some(client) = number.and_then(|number| self.remove(number)) else { return true };
         let subject = client.creates.then(|| first_subject(&response.payload)).flatten();
         match subject.filter(|subject| !out.has_interest(&client.account, subject.as_bytes())) {
@@ -236,6 +227,6 @@ mod tests {
         relay.expect("V", &request, Time::ZERO);
         (0..70_000).for_each(|_| _ = relay.expect("A", &request, Time::ZERO));
         assert_eq!(relay.waiting.len(), 1 + MAX_ACCOUNT_BYTES / (4_000 + OVERHEAD));
-        assert_eq!(relay.waiting[&1].account, "V");
+        assert_eq!(relay.waiting.values().next().expect("the oldest").account, "V");
     }
 }

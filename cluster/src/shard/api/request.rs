@@ -28,6 +28,25 @@ pub(crate) struct Request<'a> {
     pub info: Value,
 }
 
+/// A request that is kept for a later turn.
+pub(crate) struct PendingRequest {
+    message: Incoming,
+    info: Value,
+}
+
+impl PendingRequest {
+    pub fn new(request: &Request<'_>) -> PendingRequest {
+        PendingRequest { message: request.message.clone(), info: request.info.clone() }
+    }
+
+    /// Calls `f` with the request, which decodes as it has before.
+    pub fn resume(self, f: impl FnOnce(Request<'_>)) {
+        if let Some(request) = Request::new(&self.message, self.info) {
+            f(request);
+        }
+    }
+}
+
 /// The client of a request, as the header `Nats-Request-Info` describes it.
 pub(crate) struct RequestInfo<'a>(pub &'a Value);
 
@@ -135,7 +154,8 @@ impl<'a> Request<'a> {
         self.send_and_record(&Response { kind, error, body }.to_json(), is_error, cx);
     }
 
-    fn send_and_record(&self, json: &[u8], is_error: bool, cx: &mut ClusterContext<'_>) {
+    /// Sends a response that is encoded already.
+    pub fn send_and_record(&self, json: &[u8], is_error: bool, cx: &mut ClusterContext<'_>) {
         cx.send_response(&self.message.reply, json);
         let replied = CompletedRequest {
             account: &self.account,

@@ -15,7 +15,7 @@ use super::large_requests::LargeRequests;
 use super::lists::{self, Lists};
 use super::relay::{self, Relay};
 use super::remote_consumers::RemoteConsumers;
-use super::request::{Request, request_info};
+use super::request::{PendingRequest, Request, request_info};
 use super::stream::StreamApi;
 use crate::meta::Assignments;
 use crate::meta::convergence::Asset;
@@ -61,8 +61,7 @@ enum Awaited {
 /// A request that this server cannot serve yet.
 struct WaitingRequest {
     awaited: Awaited,
-    message: Incoming,
-    info: Value,
+    request: PendingRequest,
     until: Time,
 }
 
@@ -295,7 +294,7 @@ impl Router {
         };
         cx.shards.shared().forwarded.remove(cx.shard.index, &request);
         if !cx.shards.is_meta_shard() {
-            return self.serve_request(request, true, to, cx);
+            return self.serve_request(&request, true, to, cx);
         }
         // The stream's shard does not lead the asset. If no other server can, the meta leader says why.
         if cx.meta.leads()
@@ -315,13 +314,13 @@ impl Router {
         cx: &mut ClusterContext<'_>,
     ) {
         if let Some(request) = Request::new(message, info) {
-            self.serve_request(request, may_wait, to, cx);
+            self.serve_request(&request, may_wait, to, cx);
         }
     }
 
     fn serve_request(
         &mut self,
-        request: Request<'_>,
+        request: &Request<'_>,
         may_wait: bool,
         to: &mut Handlers<'_>,
         cx: &mut ClusterContext<'_>,
@@ -337,14 +336,14 @@ impl Router {
         }
     }
 
-    fn wait(&mut self, request: Request<'_>, awaited: Awaited, cx: &ClusterContext<'_>) {
-        let (message, until) = (request.message.clone(), cx.time + REQUEST_WAIT);
-        self.waiting.push(WaitingRequest { awaited, message, info: request.info, until });
+    fn wait(&mut self, request: &Request<'_>, awaited: Awaited, cx: &ClusterContext<'_>) {
+        let (request, until) = (PendingRequest::new(request), cx.time + REQUEST_WAIT);
+        self.waiting.push(WaitingRequest { awaited, request, until });
     }
 
     fn serve_on_meta_shard(
         &mut self,
-        request: Request<'_>,
+        request: &Request<'_>,
         may_wait: bool,
         to: &mut Handlers<'_>,
         cx: &mut ClusterContext<'_>,
@@ -359,12 +358,12 @@ impl Router {
             return self.wait(request, awaited, cx);
         }
         if is_for_cluster(request.subject) {
-            return self.admin.serve(&request, to.assets, to.reconciler, cx);
+            return self.admin.serve(request, to.assets, to.reconciler, cx);
         }
         let call = Call::parse(request.subject);
         let asset = match &call {
-            None => consumer_to_reset(&request),
-            Some(Call::ConsumerCreate { stream }) if !is_direct(stream, &request, cx) => None,
+            None => consumer_to_reset(request),
+            Some(Call::ConsumerCreate { stream }) if !is_direct(stream, request, cx) => None,
             Some(call) => asset_of(call, account),
         };
         if let Some(asset) = asset {
@@ -379,7 +378,7 @@ impl Router {
             if let Some(call) = call.filter(|_| is_unknown) {
                 return request.refuse_unavailable(&asset, &call, cx);
             }
-            return cx.forward(cx.shard.holder_of(account, &asset.stream), &request);
+            return cx.forward(cx.shard.holder_of(account, &asset.stream), request);
         }
         let Some(call) = call else { return };
         if let Call::ConsumerCreate { stream } | Call::ConsumerDurableCreate { stream } = call
@@ -395,7 +394,7 @@ impl Router {
         if may_be_stale || cx.meta.is_leaderless(cx.groups, cx.time) {
             request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx);
         } else if cx.meta.leads() && cx.engine.takes_request(account, &call, cx.now) {
-            self.serve_as_meta_leader(&call, &request, to, cx);
+            self.serve_as_meta_leader(&call, request, to, cx);
         }
     }
 
@@ -407,7 +406,7 @@ impl Router {
         &mut self,
         asset: &Asset,
         call: &Call<'_>,
-        request: Request<'_>,
+        request: &Request<'_>,
         may_wait: bool,
         cx: &mut ClusterContext<'_>,
     ) {
@@ -420,7 +419,7 @@ impl Router {
             }
         }
         if !leads {
-            return cx.forward(cx.shard.holder_of(&asset.account, &asset.stream), &request);
+            return cx.forward(cx.shard.holder_of(&asset.account, &asset.stream), request);
         }
         let missing = match cx.meta.assignments().stream(&asset.account, &asset.stream) {
             Some(_) => ErrorKind::ConsumerNotFound,
@@ -431,13 +430,13 @@ impl Router {
 
     fn serve_on_stream_shard(
         &mut self,
-        request: Request<'_>,
+        request: &Request<'_>,
         may_wait: bool,
         assets: &mut Assets,
         cx: &mut ClusterContext<'_>,
     ) {
         let Some(call) = Call::parse(request.subject) else {
-            if consumer_to_reset(&request)
+            if consumer_to_reset(request)
                 .is_some_and(|consumer| assets.leads_asset(&consumer, cx.engine))
             {
                 request.pass_on(cx);
@@ -457,20 +456,22 @@ impl Router {
             // The followers may only be slow. If they have another leader, its reply comes first.
             return self.wait(request, Awaited::Lead(asset), cx);
         }
-        self.serve_asset_request(&asset, &call, &request, assets, cx);
+        self.serve_asset_request(&asset, &call, request, assets, cx);
     }
 
     /// Serves the waiting requests that are ready or have timed out.
     pub fn serve_waiting_requests(&mut self, to: &mut Handlers<'_>, cx: &mut ClusterContext<'_>) {
-        for request in std::mem::take(&mut self.waiting) {
-            let is_there = match &request.awaited {
+        for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
+            let is_there = match &awaited {
                 Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
                 Awaited::Applied(index) => {
                     cx.groups.raft(cx.meta.id()).is_none_or(|raft| raft.progress().1 >= *index)
                 }
                 Awaited::Election(asset) if to.assets.has_successor(asset, cx) => {
                     // When the request came, the successor may still have left it to this server.
-                    relay::publish(&cx.settings.system_account, &request.message, cx.out);
+                    request.resume(|it| {
+                        relay::publish(&cx.settings.system_account, it.message, cx.out)
+                    });
                     continue;
                 }
                 Awaited::Lead(asset) | Awaited::Election(asset) => {
@@ -481,14 +482,12 @@ impl Router {
                 }
                 Awaited::Consumers(_, remote) => remote.is_due(cx.time),
             };
-            if !is_there && cx.time < request.until {
-                self.waiting.push(request);
-            } else if let Awaited::Consumers(stream, remote) = request.awaited {
-                if let Some(again) = Request::new(&request.message, request.info) {
-                    self.back_up(stream, &again, remote, request.until, to.assets, cx);
-                }
+            if !is_there && cx.time < until {
+                self.waiting.push(WaitingRequest { awaited, request, until });
+            } else if let Awaited::Consumers(stream, remote) = awaited {
+                request.resume(|it| self.back_up(stream, &it, remote, until, to.assets, cx));
             } else {
-                self.serve(&request.message, request.info, false, to, cx);
+                request.resume(|it| self.serve_request(&it, false, to, cx));
             }
         }
     }
@@ -529,9 +528,9 @@ impl Router {
                 request.pass_on(cx);
             }
             Err(_) if cx.time < until && self.waiting.len() < MAX_WAITING => {
-                let (message, info) = (request.message.clone(), request.info.clone());
-                let awaited = Awaited::Consumers(stream, remote);
-                self.waiting.push(WaitingRequest { awaited, message, info, until });
+                let (awaited, request) =
+                    (Awaited::Consumers(stream, remote), PendingRequest::new(request));
+                self.waiting.push(WaitingRequest { awaited, request, until });
             }
             Err(name) => {
                 let text = format!("the state of consumer {name:?} is not available");

@@ -217,11 +217,10 @@ impl Check<'_> {
                 "stream awaits the repair of messages between {first} and {last}"
             ));
         }
-        let progress = replica.progress();
-        if progress.catch_up.is_some() || progress.snapshot.is_some() {
+        if replica.is_catching_up() || replica.awaits_snapshot() {
             return Some("stream catching up".to_owned());
         }
-        if progress.current_at.is_some_and(|at| time < at + RECENTLY) {
+        if replica.current_at().is_some_and(|at| time < at + RECENTLY) {
             return None;
         }
         self.group_problem(id, &assignment.group, replica.leads())

@@ -307,8 +307,7 @@ impl ClusterView<'_> {
 
     fn is_catching_up(&self, id: GroupId, raft: &Raft) -> bool {
         let replica = self.assets.replicas().stream(id);
-        raft.is_catching_up()
-            || replica.is_some_and(|replica| replica.progress().catch_up.is_some())
+        raft.is_catching_up() || replica.is_some_and(|replica| replica.is_catching_up())
     }
 
     fn group_report(&self, id: GroupId, asset: &Asset, name: &str) -> Option<GroupReport> {

@@ -1,11 +1,12 @@
-//! The catch-ups and repairs that this shard serves from its stores; see [`super::catchup`].
+//! The catch-ups and repairs that this shard serves from its stores; see [`super::streams::catchup`].
 //!
 //! Invariant: each peer has at most one sender for a group, and the bytes in flight to it exceed
 //! its window by one message at most.
 
-use super::catchup::{COMMIT_INDEX, MAX_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS, SyncRequest};
-use super::repair;
-use super::streams::{StreamReplica, StreamReplicas};
+use super::streams::catchup::{
+    COMMIT_INDEX, MAX_BYTES_PER_TURN, OVERHEAD, SOURCE_POSITIONS, SyncRequest,
+};
+use super::streams::{StreamReplica, StreamReplicas, repair};
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
 use crate::shard::context::Services;
@@ -77,19 +78,9 @@ impl CatchupSenders {
     ) {
         let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
         let is_repair = subject.starts_with(repair::PREFIX);
-        let is_requested = |replica: &StreamReplica| match is_repair {
-            true => {
-                replica.group == request.group
-                    && replica.progress.is_open
-                    && replica.progress.snapshot.is_none()
-            }
-            false => replica.sync == subject && replica.leads.is_some(),
-        };
-        let Some((&group, replica)) = streams.iter().find(|(_, replica)| is_requested(replica))
-        else {
-            return;
-        };
-        let stream = cx.engine.stream(replica.stream);
+        let found = streams.iter().find(|(_, replica)| replica.serves(subject, &request.group));
+        let Some((&group, replica)) = found else { return };
+        let stream = cx.engine.stream(replica.stream());
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
         let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
         // The replica asks again.
@@ -167,7 +158,7 @@ impl CatchupSenders {
             served.next <= served.last
                 && served.in_flight <= window / 2
                 && replica.is_some_and(|replica| {
-                    served.may_use(replica) && engine.can_apply(replica.stream)
+                    served.may_use(replica) && engine.can_apply(replica.stream())
                 })
         })
     }
@@ -183,7 +174,7 @@ impl CatchupSenders {
         let mut failed = Vec::new();
         for (acks, served) in &mut self.senders {
             let replica = streams.get(&served.group).filter(|replica| served.may_use(replica));
-            let Some(replica) = replica.filter(|replica| cx.engine.can_apply(replica.stream))
+            let Some(replica) = replica.filter(|replica| cx.engine.can_apply(replica.stream()))
             else {
                 continue;
             };
@@ -198,12 +189,12 @@ impl CatchupSenders {
             {
                 let next = Access::Read(served.next);
                 if cx
-                    .with_stream(replica.stream, |it, cx| it.awaits_prefetch(next, cx))
+                    .with_stream(replica.stream(), |it, cx| it.awaits_prefetch(next, cx))
                     .unwrap_or(false)
                 {
                     break;
                 }
-                let Some(stream) = cx.engine.replica(replica.stream) else { break };
+                let Some(stream) = cx.engine.replica(replica.stream()) else { break };
                 let entry = match served.next_entry(stream) {
                     Ok(entry) => entry,
                     Err(error) => {
@@ -265,7 +256,7 @@ fn window(settings: &Settings, shared: &Shared) -> usize {
 impl CatchupSender {
     /// Whether this server's replica may still be the source.
     fn may_use(&self, replica: &StreamReplica) -> bool {
-        replica.leads.is_some() || self.is_repair
+        replica.leads() || self.is_repair
     }
 
     /// The next message, or the gap before it.

@@ -10,7 +10,7 @@
 //!
 //! Invariant: a check or a sweep reaches all its replicas before the next one of its kind begins.
 
-use super::{Replicas, pull_requests};
+use super::{Replicas, Worklists, pull_requests};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
@@ -84,14 +84,14 @@ impl CheckSchedule {
 impl Replicas {
     /// Does the checks that are due. For `is_settling` see [`trusts_assignments`].
     pub fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
-        for id in self.work.pulls.take_due(cx.time) {
+        for id in cx.work.pulls.take_due(cx.time) {
             if let Some(replica) = self.consumers.get(&id).filter(|replica| replica.delivers())
                 && let Some(entry) = cx.engine.consumer(replica.consumer())
             {
                 pull_requests::send(id, replica.group(), &entry.open_requests(), cx);
             }
         }
-        let Some(is_sweep) = self.work.checks.take_due(cx.time) else {
+        let Some(is_sweep) = cx.work.checks.take_due(cx.time) else {
             return self.check_step(is_settling, cx);
         };
         if is_sweep || !cx.groups.reaches_leaders(cx.out) {
@@ -103,21 +103,21 @@ impl Replicas {
             }
         }
         cx.groups.reopen_due(cx.time, cx.now, cx.out);
-        for id in self.work.stalled.clone() {
+        for id in cx.work.stalled.clone() {
             if let Some(replica) = self.streams.get_mut(&id) {
-                replica.check_catch_up(&mut self.work, cx);
+                replica.check_catch_up(cx);
             }
         }
         self.senders.stop_finished(&self.streams, cx);
-        self.scrub.end(&self.streams, &mut self.work.repairs, cx);
+        self.scrub.end(&self.streams, cx);
         self.scrub.start(&self.streams, cx);
         self.digests.step(&self.streams, cx);
         let active = cx.groups.take_active();
         if is_sweep {
-            self.work.checks.begin_sweep(active, self.groups(), cx.time);
+            cx.work.checks.begin_sweep(active, self.groups(), cx.time);
             self.sweep_step(is_settling, cx);
         } else {
-            self.work.checks.begin_check(active);
+            cx.work.checks.begin_check(active);
             self.check_step(is_settling, cx);
         }
     }
@@ -125,7 +125,7 @@ impl Replicas {
     /// Checks the next busy or troubled replicas, and goes on with a sweep.
     fn check_step(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         for _ in 0..MAX_SWEPT_PER_TURN {
-            let Some(id) = self.work.checks.unchecked.pop_first() else { break };
+            let Some(id) = cx.work.checks.unchecked.pop_first() else { break };
             self.check_one(id, is_settling, cx);
         }
         self.sweep_step(is_settling, cx);
@@ -135,30 +135,29 @@ impl Replicas {
     fn sweep_step(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let period = cx.settings.compaction.interval.div_duration_f64(SWEEP_INTERVAL) as u64;
         for _ in 0..MAX_SWEPT_PER_TURN {
-            let Some(id) = self.work.checks.unswept.pop_front() else { return };
+            let Some(id) = cx.work.checks.unswept.pop_front() else { return };
             self.choose_traffic_account(id, cx);
             self.check_one(id, is_settling, cx);
-            if self.work.checks.sweeps.wrapping_add(id.get()).is_multiple_of(period.max(1)) {
+            if cx.work.checks.sweeps.wrapping_add(id.get()).is_multiple_of(period.max(1)) {
                 self.compact(id, cx);
             }
         }
     }
 
     fn check_one(&mut self, id: GroupId, is_settling: bool, cx: &mut ClusterContext<'_>) {
-        let work = &mut self.work;
         if let Some(replica) = self.streams.get_mut(&id) {
-            if !replica.check(is_settling, work, cx) {
-                work.checks.watch(id);
-            } else if !work.checks.watched.contains(&id) {
+            if !replica.check(is_settling, cx) {
+                cx.work.checks.watch(id);
+            } else if !cx.work.checks.watched.contains(&id) {
                 // It is left out of the checks before the next sweep, and counts as having passed them.
-                let last_check = work.checks.sweep_due.saturating_sub(INTERVAL);
-                replica.progress.current_at = Some(last_check.max(cx.time));
+                let last_check = cx.work.checks.sweep_due.saturating_sub(INTERVAL);
+                replica.extend_current(last_check.max(cx.time));
             }
         } else if let Some(replica) = self.consumers.get_mut(&id) {
             let stream = cx.engine.entry(replica.consumer()).map(StreamEntry::id);
             let stream = stream.and_then(|it| self.streams.get(self.groups_of.get(&it.into())?));
-            if !replica.check(stream, work, cx) {
-                work.checks.watch(id);
+            if !replica.check(stream, cx) {
+                cx.work.checks.watch(id);
             }
         }
     }
@@ -166,7 +165,7 @@ impl Replicas {
     /// Tells interest and work-queue streams when the assignments become uncertain, or certain again.
     pub fn follow_assignments(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let trusts = trusts_assignments(is_settling, cx);
-        if std::mem::replace(&mut self.work.trusts_assignments, trusts) == trusts {
+        if std::mem::replace(&mut cx.work.trusts_assignments, trusts) == trusts {
             return;
         }
         let has_retention = |stream: StreamId, engine: &Shard| {
@@ -174,28 +173,30 @@ impl Replicas {
             stream.is_some_and(|stream| stream.config().retention != RetentionPolicy::Limits)
         };
         for replica in self.streams.values_mut() {
-            if has_retention(replica.stream, cx.engine) {
-                replica.update_status(&mut self.work, cx);
+            if has_retention(replica.stream(), cx.engine) {
+                replica.update_status(cx);
             }
         }
     }
 
     /// Whether [`Replicas::review_streams`] has something to do.
-    pub fn can_review(&self, engine: &Shard) -> bool {
+    pub fn can_review(&self, work: &Worklists, engine: &Shard) -> bool {
         let is_ready =
-            |id| self.streams.get(id).is_none_or(|replica| engine.can_apply(replica.stream));
-        self.work.reviewing.iter().any(is_ready)
+            |id| self.streams.get(id).is_none_or(|replica| engine.can_apply(replica.stream()));
+        work.reviewing.iter().any(is_ready)
     }
 
     /// Runs one step of each pending review of an interest or work-queue stream.
     pub fn review_streams(&mut self, cx: &mut ClusterContext<'_>) {
-        for id in std::mem::take(&mut self.work.reviewing) {
+        for id in std::mem::take(&mut cx.work.reviewing) {
             let Some(replica) = self.streams.get(&id) else { continue };
-            let waits = !cx.engine.can_apply(replica.stream);
+            let waits = !cx.engine.can_apply(replica.stream());
             if waits
-                || cx.with_stream(replica.stream, StreamEntry::retention_scan_step).unwrap_or(false)
+                || cx
+                    .with_stream(replica.stream(), StreamEntry::retention_scan_step)
+                    .unwrap_or(false)
             {
-                self.work.reviewing.insert(id);
+                cx.work.reviewing.insert(id);
             }
         }
     }
@@ -204,10 +205,10 @@ impl Replicas {
     pub fn record_full_server(&mut self, peer: &[u8], cx: &mut ClusterContext<'_>) {
         if let Ok(peer) = peer.try_into().map(PeerId)
             && cx.nodes.get(peer).is_some()
-            && self.work.full_servers.insert(peer, cx.time)
+            && cx.work.full_servers.insert(peer, cx.time)
         {
-            let led = self.streams.iter().filter(|(_, replica)| replica.leads.is_some());
-            self.work.checks.unchecked.extend(led.map(|(id, _)| *id));
+            let led = self.streams.iter().filter(|(_, replica)| replica.leads());
+            cx.work.checks.unchecked.extend(led.map(|(id, _)| *id));
         }
     }
 }

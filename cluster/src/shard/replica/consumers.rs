@@ -5,7 +5,6 @@
 //! Invariant: a replica delivers only while it leads, and begins only when its stream's replica can
 //! be read.
 
-use super::Worklists;
 use super::checks::ready_successor;
 use super::propose::propose_all;
 use super::pull_requests::{self, MAX_KEPT};
@@ -116,21 +115,16 @@ impl ConsumerReplica {
         self.decoding.is_none()
     }
 
-    pub(super) fn on_event(
-        &mut self,
-        event: GroupEvent,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn on_event(&mut self, event: GroupEvent, cx: &mut ClusterContext<'_>) {
         let (id, time) = (self.consumer, cx.time);
         match event {
             GroupEvent::Opened(snapshot) => {
                 if let Some(snapshot) = snapshot {
-                    self.restore(&snapshot.data, work, cx);
+                    self.restore(&snapshot.data, cx);
                 }
             }
             GroupEvent::Restore(snapshot) => {
-                if self.restore(&snapshot.data, work, cx) {
+                if self.restore(&snapshot.data, cx) {
                     cx.groups.applied(self.id, time, cx.out);
                 }
             }
@@ -139,7 +133,7 @@ impl ConsumerReplica {
                 let text = format!("JetStream cluster new consumer leader for {}", self.label);
                 cx.out.log(Level::Info, &text);
                 self.elected_at = time;
-                self.start_delivering(work, cx);
+                self.start_delivering(cx);
             }
             GroupEvent::Follows => {
                 (self.leads, self.delivers) = (None, false);
@@ -158,7 +152,7 @@ impl ConsumerReplica {
 
     /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats a missing message as
     /// deleted.
-    pub(super) fn start_delivering(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    pub(super) fn start_delivering(&mut self, cx: &mut ClusterContext<'_>) {
         let id = self.consumer;
         let Some(stream) = cx.engine.entry(id).map(StreamEntry::id) else { return };
         let replica_status =
@@ -184,21 +178,16 @@ impl ConsumerReplica {
         cx.with_stream(id, |it, cx| it.end_requests(&requests, cx));
         // Tell the followers to forget the ended requests.
         if !requests.is_empty() {
-            work.pulls.record(self.id, cx.time);
+            cx.work.pulls.record(self.id, cx.time);
         }
     }
 
     /// Returns whether the snapshot is restored; a large one is when a task has decoded it.
-    fn restore(
-        &mut self,
-        state: &Bytes,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
+    fn restore(&mut self, state: &Bytes, cx: &mut ClusterContext<'_>) -> bool {
         if DecodedState::is_large(state) {
             let mark = cx.engine_context().spawn_decode(&self.account, state.clone());
             self.decoding = Some(mark);
-            work.decoding.insert(mark, self.id);
+            cx.work.decoding.insert(mark, self.id);
             return false;
         }
         self.adopt_state(DecodedState::of(state), cx);
@@ -222,12 +211,7 @@ impl ConsumerReplica {
     }
 
     /// Applies an entry to a consumer. False if a task finishes that.
-    pub(super) fn apply(
-        &mut self,
-        record: &Arc<Record>,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
+    pub(super) fn apply(&mut self, record: &Arc<Record>, cx: &mut ClusterContext<'_>) -> bool {
         if self.failure.is_some() {
             return true;
         }
@@ -235,7 +219,7 @@ impl ConsumerReplica {
             && !self.delivers
         {
             self.operations += 1;
-            return self.restore(data, work, cx);
+            return self.restore(data, cx);
         }
         let id = self.consumer;
         let mut ops = Vec::with_capacity(record.entry.entries.len());
@@ -320,23 +304,18 @@ impl ConsumerReplica {
     }
 
     /// Proposes all operations that the consumer has gathered.
-    pub(super) fn propose(&self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
-        work.proposers.stop_lingering(self.consumer.into());
+    pub(super) fn propose(&self, cx: &mut ClusterContext<'_>) {
+        cx.work.proposers.stop_lingering(self.consumer.into());
         let ops = cx.engine.consumer_mut(self.consumer).map(ConsumerEntry::take_proposals);
         propose_all(self.id, self.leads, consumer::encode_all(&ops.unwrap_or_default()), cx);
     }
 
     /// Steps down in good order: the acknowledgements that it has gathered are proposed first.
-    pub(super) fn hand_over(
-        &self,
-        successor: Option<PeerId>,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn hand_over(&self, successor: Option<PeerId>, cx: &mut ClusterContext<'_>) {
         if self.delivers {
             pull_requests::send(self.id, &self.group, &[], cx);
         }
-        self.propose(work, cx);
+        self.propose(cx);
         cx.groups.step_down(self.id, successor, cx.time, cx.out);
     }
 
@@ -349,25 +328,18 @@ impl ConsumerReplica {
     pub(super) fn check(
         &mut self,
         stream: Option<&StreamReplica>,
-        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         if cx.groups.raft(self.id).is_none_or(|raft| raft.state() != State::Leader) {
             return true;
         }
-        self.start_delivering(work, cx);
-        let is_behind = stream.is_some_and(|stream| {
-            let current_at = stream.progress.current_at.unwrap_or_default().max(self.elected_at);
-            let has_leader = stream.leader.is_some_and(|leader| leader != cx.own);
-            stream.failure.is_some()
-                || (stream.progress.catch_up.is_some() && has_leader)
-                || current_at + BEHIND_FOR < cx.time
-        });
+        self.start_delivering(cx);
+        let is_behind = stream.is_some_and(|it| it.is_behind(self.elected_at, BEHIND_FOR, cx));
         if !is_behind && self.failure.is_none() {
             return self.delivers;
         }
         if let Some(successor) = ready_successor(self.id, self.leads(), cx) {
-            self.hand_over(Some(successor), work, cx);
+            self.hand_over(Some(successor), cx);
         }
         false
     }

@@ -138,14 +138,14 @@ impl DigestPass {
         let pace = cx.settings.scrub;
         let Some(first) = self.due_group(pace, cx.time) else { return };
         let can_compare = |peer: &PeerId| *peer != cx.own && cx.has_extensions(*peer);
-        let mut led = streams.range(first..).filter(|(_, replica)| replica.leads.is_some());
+        let mut led = streams.range(first..).filter(|(_, replica)| replica.leads());
         let next = led.find(|(id, _)| cx.groups.peers(**id).iter().any(can_compare));
         let Some((&id, replica)) = next else { return self.finish(pace, cx.time) };
         let marker = if self.is_waiting_for(id) {
             let rate = pace.bytes_per_second / cx.shard.stream_shards().len() as u64;
-            self.end_part(&replica.progress.digest, rate, cx.time)
+            self.end_part(replica.digest(), rate, cx.time)
         } else {
-            let (stream, part) = (cx.engine.stream(replica.stream), cx.random.next());
+            let (stream, part) = (cx.engine.stream(replica.stream()), cx.random.next());
             stream.map(|stream| self.begin_part(id, stream, part, cx.time, cx.now))
         };
         if let Some(marker) = marker {
@@ -208,5 +208,37 @@ impl DigestPass {
         let digest = digest?;
         self.due = Some(began + Time::from_millis(digest.bytes * 1_000 / bytes_per_second.max(1)));
         Some(Marker::Compare { id, hash: digest.hash? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_ends_with_the_leaders_hash_or_is_given_up_with_its_stream() {
+        let (group, last) = (GroupId::new(1), StreamSequence::new(5));
+        let waiting = || DigestPass {
+            group,
+            range: Some((StreamSequence::new(1), StreamSequence::new(9))),
+            pending: Some((7, Time::ZERO)),
+            due: None,
+        };
+        let (mut pass, mut own) = (waiting(), ReplicaDigest::default());
+        assert!(pass.end_part(&own, 1, MAX_WAIT / 2).is_none() && pass.is_waiting_for(group));
+        assert!(pass.end_part(&own, 1, MAX_WAIT).is_none() && pass.group == group.next());
+
+        own.latest =
+            Some((7, Arc::new(Digest { hash: Some(3), last, ..Digest::default() }.into())));
+        let mut pass = waiting();
+        assert!(matches!(
+            pass.end_part(&own, 1, Time::ZERO),
+            Some(Marker::Compare { id: 7, hash: 3 })
+        ));
+        assert!(
+            !pass.is_waiting_for(group) && pass.range.is_some_and(|(next, _)| next == last.next())
+        );
+        let matches = |id, hash| own.compare(id, hash).map(|(_, matches)| matches);
+        assert_eq!([matches(7, 3), matches(7, 4), matches(8, 3)], [Some(true), Some(false), None]);
     }
 }

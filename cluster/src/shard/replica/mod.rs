@@ -6,8 +6,6 @@
 //! Invariant: each replica has one group and one asset in the engine, and a replica that cannot
 //! apply its next entry is among the stalled ones or has failed.
 
-mod apply;
-mod catchup;
 mod catchup_sender;
 mod checks;
 pub(crate) mod compaction;
@@ -17,7 +15,6 @@ pub(crate) mod disk_reserve;
 mod propose;
 pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
-pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod streams;
 
@@ -40,23 +37,22 @@ use disk_reserve::FullServers;
 use jetstream::metadata::Metadata;
 use jetstream::shard::{
     AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, ShardEvent, StreamId,
-    Target,
 };
 use jetstream::store::Scrubbed;
 use jetstream::store::error::StoreResult;
 use jetstream::types::StreamState;
 use propose::Proposers;
 use pull_requests::NewPulls;
-use repair::RepairCounts;
 use scrub::ScrubCursor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use streams::repair::{self, RepairCounts};
 use streams::{StreamReplica, StreamReplicas};
 use xxhash_rust::xxh64::xxh64;
 
 /// What replicas leave for later turns, and the few facts that they share. It leads to no replica.
 #[derive(Default)]
-struct Worklists {
+pub(crate) struct Worklists {
     /// Replicas of streams that cannot apply their next entry yet.
     stalled: BTreeSet<GroupId>,
     /// Those of them that wait only because a turn was over.
@@ -76,6 +72,24 @@ struct Worklists {
     trusts_assignments: bool,
 }
 
+impl Worklists {
+    pub fn repair_counts(&self) -> RepairCounts {
+        self.repairs
+    }
+
+    /// The catch-ups that wait for messages.
+    #[cfg(test)]
+    pub fn open_catch_ups(&self) -> usize {
+        self.inboxes.len()
+    }
+
+    /// When [`Replicas::check`] or [`Replicas::propose_changes`] has something to do.
+    pub fn deadline(&self) -> Time {
+        let others = [self.pulls.deadline(), self.proposers.deadline()];
+        others.into_iter().flatten().fold(self.checks.deadline(), Time::min)
+    }
+}
+
 /// The replicas of one shard; see the module.
 #[derive(Default)]
 pub(crate) struct Replicas {
@@ -85,7 +99,6 @@ pub(crate) struct Replicas {
     groups_of: BTreeMap<AssetId, GroupId>,
     /// Consumers' groups by name.
     consumer_groups: BTreeMap<String, GroupId>,
-    work: Worklists,
     senders: CatchupSenders,
     scrub: ScrubCursor,
     digests: DigestPass,
@@ -136,16 +149,6 @@ impl Replicas {
     pub fn follower_counts(&self) -> (usize, usize) {
         let streams = self.streams.values().filter(|replica| !replica.leads()).count();
         (streams, self.consumers.values().filter(|replica| !replica.leads()).count())
-    }
-
-    pub fn repair_counts(&self) -> RepairCounts {
-        self.work.repairs
-    }
-
-    /// The catch-ups that wait for messages.
-    #[cfg(test)]
-    pub fn open_catch_ups(&self) -> usize {
-        self.work.inboxes.len()
     }
 
     /// How many sequences a replica on another server still has to fetch from this one.
@@ -209,7 +212,7 @@ impl Replicas {
     ) {
         cx.groups.assign(id, &group.peers, cx.time, cx.out);
         if let Some(replica) = self.streams.get_mut(&id) {
-            replica.follow_limits(is_settling, &mut self.work, cx);
+            replica.follow_limits(is_settling, cx);
         }
     }
 
@@ -219,26 +222,23 @@ impl Replicas {
         if let Some(replica) = self.consumers.remove(&id) {
             self.consumer_groups.remove(replica.group());
             cx.close_group(id, replica.group());
-        } else if let Some(mut replica) = self.streams.remove(&id) {
-            replica.end_catch_up(&mut self.work, cx);
-            cx.out.unsubscribe(&cx.settings.system_account, &replica.sync, Target::Cluster);
-            cx.close_group(id, &replica.group);
-            cx.changes.resume_deferred(&replica.account, &replica.name);
+        } else if let Some(replica) = self.streams.remove(&id) {
+            replica.leave(cx);
         }
     }
 
     /// Returns whether the group has moved to another account; see [`traffic_account`].
     fn choose_traffic_account(&self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
-        let of_stream = self.stream(id).map(|replica| &*replica.account);
+        let of_stream = self.stream(id).map(StreamReplica::account);
         let owner = of_stream.or_else(|| self.consumer(id).map(ConsumerReplica::account));
         owner.is_some_and(|owner| traffic_account::choose(id, owner, cx))
     }
 
     pub fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.consumers.get_mut(&id) {
-            replica.on_event(event, &mut self.work, cx);
+            replica.on_event(event, cx);
         } else if let Some(replica) = self.streams.get_mut(&id) {
-            replica.on_event(event, &mut self.work, cx);
+            replica.on_event(event, cx);
         }
     }
 
@@ -258,19 +258,15 @@ impl Replicas {
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         if let Some(replica) = self.consumers.get_mut(&id) {
-            return replica.apply(record, &mut self.work, cx);
+            return replica.apply(record, cx);
         }
-        self.streams.get_mut(&id).is_none_or(|replica| replica.apply(record, 0, &mut self.work, cx))
+        self.streams.get_mut(&id).is_none_or(|replica| replica.apply(record, 0, cx))
     }
 
     /// Follows up on a run of records that a group has applied.
     pub fn applied(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.streams.get_mut(&id) {
-            replica.compact_if_long(cx);
-            if replica.progress.current_at.is_none() {
-                // Readers wait for this.
-                replica.update_status(&mut self.work, cx);
-            }
+            replica.applied(cx);
         } else if let Some(replica) = self.consumers.get_mut(&id) {
             replica.compact_if_long(cx);
         }
@@ -279,7 +275,7 @@ impl Replicas {
     /// See [`StreamReplica::update_status`].
     pub fn update_status(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.streams.get_mut(&id) {
-            replica.update_status(&mut self.work, cx);
+            replica.update_status(cx);
         }
     }
 
@@ -300,7 +296,7 @@ impl Replicas {
         cx: &mut ClusterContext<'_>,
     ) {
         match self.consumers.get(&id) {
-            Some(replica) => replica.hand_over(successor, &mut self.work, cx),
+            Some(replica) => replica.hand_over(successor, cx),
             None => cx.groups.step_down(id, successor, cx.time, cx.out),
         }
     }
@@ -311,54 +307,40 @@ impl Replicas {
 
     /// Whether a stalled replica could go on while changes of its assignment wait for its store.
     pub fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
-        let mut stalled = self.work.stalled.iter().filter_map(|id| self.stream(*id));
-        stalled.any(|it| cx.changes.is_blocked(&it.account, &it.name) && it.can_resume(cx.engine))
+        cx.work.stalled.iter().filter_map(|id| self.stream(*id)).any(|it| it.delays_changes(cx))
     }
 
     /// Resumes the stalled replicas that are ready.
     pub fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
-        let stalled = self.work.stalled.iter().copied();
+        let stalled = cx.work.stalled.iter().copied();
         let ready: Vec<GroupId> = stalled.filter(|id| self.can_resume(*id, cx.engine)).collect();
         ready.into_iter().for_each(|id| self.resume(id, cx));
     }
 
     /// Resumes the records that the end of a turn has cut, as long as this turn lasts.
     pub fn resume_cut(&mut self, cx: &mut ClusterContext<'_>) {
-        while !self.work.cut.is_empty()
+        while !cx.work.cut.is_empty()
             && !cx.out.is_turn_over()
-            && let Some(id) = self.work.cut.pop_first()
+            && let Some(id) = cx.work.cut.pop_first()
         {
-            if self.work.stalled.contains(&id) && self.can_resume(id, cx.engine) {
+            if cx.work.stalled.contains(&id) && self.can_resume(id, cx.engine) {
                 self.resume(id, cx);
             }
         }
     }
 
     fn resume(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
-        self.work.stalled.remove(&id);
-        self.work.cut.remove(&id);
+        cx.work.stalled.remove(&id);
+        cx.work.cut.remove(&id);
         if let Some(replica) = self.streams.get_mut(&id) {
-            replica.resume(&mut self.work, cx);
+            replica.resume(cx);
         }
     }
 
     /// Passes the result of a job on a stream's store to its replica.
-    pub fn end_store_job(
-        &mut self,
-        stream: StreamId,
-        event: ShardEvent,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        let Some(replica) = self.group_id(stream).and_then(|id| self.streams.get_mut(&id)) else {
-            return;
-        };
-        match event {
-            ShardEvent::Removed(_, removed) => replica.end_removal(removed, &mut self.work, cx),
-            ShardEvent::Followed(_, followed) => replica.end_following(followed),
-            ShardEvent::Repaired(_, restored) => {
-                replica.end_repair_job(restored, &mut self.work, cx)
-            }
-            _ => debug_assert!(false, "another part waits for this event"),
+    pub fn end_store_job(&mut self, id: StreamId, event: ShardEvent, cx: &mut ClusterContext<'_>) {
+        if let Some(replica) = self.group_id(id).and_then(|id| self.streams.get_mut(&id)) {
+            replica.end_job(event, cx);
         }
     }
 
@@ -369,7 +351,7 @@ impl Replicas {
         state: DecodedState,
         cx: &mut ClusterContext<'_>,
     ) -> Option<GroupId> {
-        let id = self.work.decoding.remove(&mark)?;
+        let id = cx.work.decoding.remove(&mark)?;
         self.consumers.get_mut(&id)?.decoded(mark, state, cx).then_some(id)
     }
 
@@ -392,10 +374,9 @@ impl Replicas {
             {
                 replica.keep_requests(replies);
             }
-        } else if let Some(id) = self.work.inboxes.get(subject) {
-            let replica = self.streams.get_mut(id);
-            if let Some(catch_up) = replica.and_then(|replica| replica.progress.catch_up.as_mut()) {
-                catch_up.received(message, cx.time);
+        } else if let Some(id) = cx.work.inboxes.get(subject) {
+            if let Some(replica) = self.streams.get_mut(id) {
+                replica.catch_up_received(message, cx.time);
             }
         } else if subject.starts_with("$JSC.SYNC.") || subject.starts_with(repair::PREFIX) {
             self.senders.start(subject, message, &self.streams, cx);
@@ -415,21 +396,15 @@ impl Replicas {
 
     /// Whether [`Replicas::work`] or [`Replicas::resume_stalled`] has something to do.
     pub fn has_work(&self, services: &Services, engine: &Shard) -> bool {
-        self.can_review(engine)
-            || self.work.stalled.iter().any(|id| self.can_resume(*id, engine))
+        self.can_review(&services.work, engine)
+            || services.work.stalled.iter().any(|id| self.can_resume(*id, engine))
             || self.senders.can_send(&self.streams, services, engine)
     }
 
-    /// When [`Replicas::check`] or [`Replicas::propose_changes`] has something to do.
-    pub fn deadline(&self) -> Time {
-        let others = [self.work.pulls.deadline(), self.work.proposers.deadline()];
-        others.into_iter().flatten().fold(self.work.checks.deadline(), Time::min)
-    }
-
     /// Checks that replicas, their groups and the engine's streams agree with each other.
-    pub fn check_invariants(&self, engine: &Shard) {
+    pub fn check_invariants(&self, work: &Worklists, engine: &Shard) {
         let streams =
-            self.streams.iter().map(|(group, replica)| (group, AssetId::Stream(replica.stream)));
+            self.streams.iter().map(|(group, replica)| (group, AssetId::Stream(replica.stream())));
         let consumers =
             self.consumers.iter().map(|(group, replica)| (group, replica.consumer().into()));
         for (group, asset) in streams.chain(consumers) {
@@ -437,13 +412,9 @@ impl Replicas {
         }
         assert_eq!(self.groups_of.len(), self.streams.len() + self.consumers.len(), "replicas");
         for (group, replica) in &self.streams {
-            assert!(engine.stream(replica.stream).is_some(), "{} has no stream", replica.label());
-            let is_resumed = replica.progress.is_idle() || self.work.stalled.contains(group);
-            assert!(
-                is_resumed || replica.failure.is_some(),
-                "{} is never resumed",
-                replica.label()
-            );
+            assert!(engine.stream(replica.stream()).is_some(), "{} has no stream", replica.label());
+            let is_resumed = replica.is_at_rest() || work.stalled.contains(group);
+            assert!(is_resumed, "{} is never resumed", replica.label());
         }
     }
 }

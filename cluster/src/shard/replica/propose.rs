@@ -86,19 +86,19 @@ impl Replicas {
         cx: &mut ClusterContext<'_>,
     ) {
         let new = cx.engine.outbox().take_proposers();
-        let (proposers, may_linger) = self.work.proposers.take(new, cx.time);
+        let (proposers, may_linger) = cx.work.proposers.take(new, cx.time);
         for asset in proposers {
             let Some(id) = self.groups_of.get(&asset).copied() else { continue };
             if asset.consumer().is_some_and(|it| {
                 cx.engine.consumer_mut(it).is_some_and(ConsumerEntry::take_new_requests)
             }) {
-                self.work.pulls.record(id, cx.time);
+                cx.work.pulls.record(id, cx.time);
             }
             let bytes =
                 asset.stream().and_then(|it| cx.engine.stream(it)?.proposed_bytes()).unwrap_or(0);
             let is_busy = cx.groups.uncommitted(id) >= ENTRIES_IN_FLIGHT;
             if (is_busy && bytes < FULL_ENTRY_BYTES) || cx.groups.is_congested(id) {
-                self.work.proposers.hold_back(asset);
+                cx.work.proposers.hold_back(asset);
                 continue;
             }
             match asset {
@@ -106,7 +106,7 @@ impl Replicas {
                     self.streams.get(&id).into_iter().for_each(|it| it.propose(None, cx))
                 }
                 AssetId::Consumer(it) if delays_start(it, cx.engine) => {
-                    self.work.proposers.hold_back(asset);
+                    cx.work.proposers.hold_back(asset);
                 }
                 AssetId::Consumer(it)
                     if may_linger
@@ -115,11 +115,11 @@ impl Replicas {
                             .entry(it)
                             .is_some_and(|entry| entry.proposals_can_wait(it)) =>
                 {
-                    self.work.proposers.linger(asset, cx.time);
+                    cx.work.proposers.linger(asset, cx.time);
                 }
                 AssetId::Consumer(_) => {
                     if let Some(replica) = self.consumers.get(&id) {
-                        replica.propose(&mut self.work, cx);
+                        replica.propose(cx);
                     }
                 }
             }

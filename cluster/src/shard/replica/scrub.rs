@@ -1,8 +1,7 @@
-//! The scrub: reads all replicas in the background, so that [`super::repair`] finds damage early.
+//! The scrub: reads all replicas in the background, so that [`super::streams::repair`] finds damage early.
 //!
 //! Invariant: one block is read at a time, no faster than [`Scrub::bytes_per_second`].
 
-use super::repair::RepairCounts;
 use super::streams::StreamReplicas;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
@@ -53,7 +52,7 @@ impl ScrubCursor {
                 .stream(stream)
                 .is_some_and(|stream| stream.config().storage == StorageType::File)
         };
-        let next = streams.range(self.group..).find(|(_, replica)| is_on_disk(replica.stream));
+        let next = streams.range(self.group..).find(|(_, replica)| is_on_disk(replica.stream()));
         let Some((&group, replica)) = next else {
             *self = ScrubCursor { due: Some(cx.time + settings.pause), ..ScrubCursor::default() };
             return;
@@ -61,18 +60,14 @@ impl ScrubCursor {
         if group != self.group {
             (self.group, self.next) = (group, StreamSequence::ZERO);
         }
-        if cx.with_stream(replica.stream, |it, cx| it.start_scrub(self.next, cx)).unwrap_or(false) {
+        if cx.with_stream(replica.stream(), |it, cx| it.start_scrub(self.next, cx)).unwrap_or(false)
+        {
             self.due = Some(Time::MAX);
         }
     }
 
     /// Handles the result of a scrub job.
-    pub fn end(
-        &mut self,
-        streams: &StreamReplicas,
-        repairs: &mut RepairCounts,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub fn end(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let Some(scrubbed) = self.outcome.take() else { return };
         self.due = Some(cx.time);
         match scrubbed {
@@ -81,7 +76,7 @@ impl ScrubCursor {
                 let rate = (cx.settings.scrub.bytes_per_second / shards).max(1);
                 self.due = Some(cx.time + Time::from_millis(block.bytes * 1_000 / rate));
                 self.next = block.next;
-                repairs.scrubbed_bytes += block.bytes;
+                cx.work.repairs.scrubbed_bytes += block.bytes;
                 return;
             }
             Ok(None) => {}

@@ -272,7 +272,8 @@ fn a_stream_that_is_deleted_in_a_catch_up_stays_deleted() {
             && cluster.stored_logs(away).is_empty()
     );
     assert!(
-        cluster.replicas_of(away).open_catch_ups() == 0 && cluster.health_problem(away).is_none()
+        cluster.cluster_of(away).work.open_catch_ups() == 0
+            && cluster.health_problem(away).is_none()
     );
 }
 

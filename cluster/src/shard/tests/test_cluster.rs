@@ -89,7 +89,8 @@ struct Router {
     /// Where consumers deliver, and whether they know of somebody there.
     watched: BTreeMap<(usize, usize, Watcher), (String, String, bool)>,
     log: Vec<String>,
-    cx: usize,
+    /// Counts the messages, so that the members of a queue group take turns.
+    turn: usize,
     /// Servers that nobody reaches.
     cut_off: Vec<usize>,
     /// Parts of subjects that are lost on their way to one server, or to all.
@@ -107,7 +108,7 @@ impl Router {
 
     /// Who gets a message: all plain subscriptions, and one of each queue group.
     fn receivers(&mut self, sent: &Sent) -> Vec<(usize, To)> {
-        self.cx += 1;
+        self.turn += 1;
         let mut plain = Vec::new();
         let mut groups: BTreeMap<&str, Vec<(usize, To)>> = BTreeMap::new();
         for s in &self.subscriptions {
@@ -136,7 +137,7 @@ impl Router {
                 Some(queue) => groups.entry(queue).or_default().push((s.server, s.to)),
             }
         }
-        plain.extend(groups.values().map(|members| members[self.cx % members.len()]));
+        plain.extend(groups.values().map(|members| members[self.turn % members.len()]));
         plain
     }
 }
@@ -154,12 +155,12 @@ fn text(bytes: &[u8]) -> String {
 
 impl Port<'_> {
     fn queue(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
-        let replica = Bytes::copy_from_slice;
+        let copy = Bytes::copy_from_slice;
         let incoming = Incoming {
-            subject: replica(message.subject),
-            reply: replica(message.reply),
-            header: replica(message.header),
-            payload: replica(message.payload),
+            subject: copy(message.subject),
+            reply: copy(message.reply),
+            header: copy(message.header),
+            payload: copy(message.payload),
         };
         let is_seen = self.has_interest(account, message.to);
         self.router.queue.push_back(Sent {

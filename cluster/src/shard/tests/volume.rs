@@ -118,7 +118,7 @@ fn more_streams_than_may_catch_up_at_once_refill_a_server_that_is_restarted_mean
         cluster.wipe(1);
         cluster.start(1);
         cluster.seconds(8);
-        assert_eq!(cluster.replicas_of(1).open_catch_ups(), 32);
+        assert_eq!(cluster.cluster_of(1).work.open_catch_ups(), 32);
     }
     cluster.mute(&[]);
     cluster.converge();

@@ -1,31 +1,30 @@
 //! Requests about consumers.
 
 use super::request::{ApiResult, Request, Served};
+use crate::api::command::check_identity;
 use crate::api::error::ErrorKind;
 use crate::api::requests::{CreateConsumerRequest, PageRequest, PauseRequest, UnpinRequest};
 use crate::api::responses::{
     ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
 };
-use crate::config::ConsumerConfig;
 use crate::consumer::config::admission;
 use crate::consumer::reset::sequence_of;
 use crate::consumer::{Consumer, ConsumerInfo, Counted};
 use crate::disk::remove_dir_if_exists;
 use crate::headers;
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
-use crate::shard::assets::consumers::{ConsumerPlan, not_created};
 use crate::shard::assets::offline::{Listed, MixedPage};
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::consumer_set::Handover;
+use crate::shard::entry::consumers::{ConsumerPlan, not_created};
+use crate::shard::entry::store_jobs::Cost;
 use crate::shard::recovery::files::has_files;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::dispatch::resume_first;
-use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::scheduler::store_queue::size;
 use crate::shard::{Commit, ConsumerId, Incoming, Level, ShardContext, StreamEntry};
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::util::time::DateTime;
 use std::collections::BTreeMap;
 
 /// The consumer that a request names.
@@ -40,7 +39,8 @@ pub(super) fn create(
     requested: CreateConsumerRequest,
     cx: &mut ShardContext<'_>,
 ) -> Served {
-    let identity = check_identity(entry, request, &requested.config)?;
+    let identity = requested.config.is_internal().then(|| entry.stream.identity());
+    identity.as_ref().map_or(Ok(()), |identity| check_identity(identity, request.header))?;
     let mut config = match entry.plan_requested_consumer(&requested, cx)? {
         ConsumerPlan::Create(config) => config,
         ConsumerPlan::Update(id, config) => {
@@ -109,22 +109,6 @@ fn changed(
     }))
 }
 
-/// The stream's identity, for a mirror or source that asks for a consumer. Fails if the request
-/// means another stream of the same name.
-fn check_identity(
-    entry: &StreamEntry,
-    request: &Request<'_>,
-    config: &ConsumerConfig,
-) -> ApiResult<Option<String>> {
-    let identity = config.is_internal().then(|| entry.stream.identity());
-    match (identity, headers::value(request.header, headers::STREAM_IDENTITY)) {
-        (Some(identity), Some(meant)) if !meant.is_empty() && meant != identity.as_bytes() => {
-            Err(ErrorKind::ConsumerStreamIdentityMismatch.with(identity))
-        }
-        (identity, _) => Ok(identity),
-    }
-}
-
 pub(super) fn info(
     entry: &mut StreamEntry,
     request: &Request<'_>,
@@ -160,12 +144,7 @@ pub(super) fn pause(
     let id = named(entry, request)?;
     let paused = entry.with_consumer(id, cx, |it, turn| {
         it.consumer.pause(turn, body.pause_until)?;
-        let left = it.consumer.pause_remaining(turn.now);
-        ApiResult::Ok(Paused {
-            paused: left.is_some(),
-            pause_until: it.consumer.config().pause_until.unwrap_or(DateTime::ZERO),
-            pause_remaining: left.map_or(0, |it| i64::try_from(it.as_nanos()).unwrap_or(i64::MAX)),
-        })
+        ApiResult::Ok(Paused::new(it.consumer.config(), turn.now))
     });
     let paused = paused.ok_or(ErrorKind::ConsumerNotFound)??;
     Ok(Some(request.response(paused).once_durable(Some(SyncTarget::Consumer(id)))))

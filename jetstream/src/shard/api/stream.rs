@@ -11,7 +11,7 @@ use crate::api::responses::{
 };
 use crate::shard::assets::update::store_config;
 use crate::shard::commit::pending_replies::SyncTarget;
-use crate::shard::scheduler::store_jobs::Cost;
+use crate::shard::entry::store_jobs::Cost;
 use crate::shard::{ShardContext, StreamEntry};
 use crate::store::message::StoredMessage;
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};

@@ -202,7 +202,7 @@ impl Shard {
             self.catalog.assignments().unassign(account, stream);
         }
         if let Some(entry) = self.hosted(account, stream).and_then(|id| self.streams.get_mut(id)) {
-            entry.saving.forget_result();
+            entry.forget_saved();
         }
     }
 

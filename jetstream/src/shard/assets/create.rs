@@ -24,7 +24,7 @@ use crate::stream::{Action, RecentIds, Stream, StreamContext};
 use crate::util::meter::Charge;
 use crate::util::time::Timestamp;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 type NewStore = StoreResult<Box<dyn Store>>;
 
@@ -60,24 +60,13 @@ struct Creation {
     config: StreamConfig,
     created: Timestamp,
     requester: PendingRequest,
-    store: Arc<Mutex<PendingStore>>,
+    store: Arc<PendingStore>,
     _charge: Charge,
 }
 
-/// A store that is created by the first thread that needs it.
-struct PendingStore {
-    create: Option<Box<dyn FnOnce() -> NewStore + Send>>,
-    result: Option<NewStore>,
-}
-
-impl PendingStore {
-    fn get(&mut self) -> &mut Option<NewStore> {
-        if let Some(create) = self.create.take() {
-            self.result = Some(create());
-        }
-        &mut self.result
-    }
-}
+/// A store that is created by the first thread that needs it, and then taken once.
+type PendingStore =
+    LazyLock<Mutex<Option<NewStore>>, Box<dyn FnOnce() -> Mutex<Option<NewStore>> + Send>>;
 
 impl Shard {
     /// Creates a stream, or finds an identical existing one.
@@ -110,19 +99,19 @@ impl Shard {
                 Planned::There(_) => return self.creation_response(request, running, now, out),
             };
         let new = NewStream { account, config, created: now, is_replica: false };
-        let create = Box::new(self.store_creator(&new, now));
+        let create = self.store_creator(&new, now);
         if new.config.storage == StorageType::Memory {
             let id = self.add_new_stream(new, create(), now, out)?;
             return self.creation_response(request, Some(id), now, out);
         }
-        let store = Arc::new(Mutex::new(PendingStore { create: Some(create), result: None }));
+        let store = Arc::new(PendingStore::new(Box::new(|| Mutex::new(Some(create())))));
         let requester = PendingRequest::new(request);
         let _charge = self.backlog.charge(requester.bytes());
         let creation =
             Creation { config: new.config, created: now, requester, store: store.clone(), _charge };
         self.creations.0.insert(name.clone(), creation);
         self.backlog.block_name(name.clone(), Default::default());
-        let create = move || _ = store.lock().unwrap_or_else(PoisonError::into_inner).get();
+        let create = move || _ = LazyLock::force(&store);
         self.jobs.spawn(JobClass::Short, account, create, |shard, (), now, out| {
             shard.end_creation(name, now, out)
         });
@@ -136,7 +125,7 @@ impl Shard {
         else {
             return;
         };
-        let store = store.lock().unwrap_or_else(PoisonError::into_inner).get().take();
+        let store = store.lock().unwrap_or_else(PoisonError::into_inner).take();
         let store = store.unwrap_or(Err(StoreError::Closed));
         let new = NewStream { account: &name.account, config, created, is_replica: false };
         let added = self.add_new_stream(new, store, now, out);

@@ -4,67 +4,14 @@
 //! delivers and removes nothing, so no message is removed because the consumer that needs it has left already.
 
 use crate::api::error::ErrorKind;
-use crate::consumer::Consumer;
-use crate::disk::DiskJob;
 use crate::shard::api::request::ApiResult;
 use crate::shard::commit::pending_replies::SyncTarget;
-use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
+use crate::shard::scheduler::run_queue::{Progress, steps};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
-use crate::shard::{Host, Level, ParallelFor, Shard, ShardContext, StreamEntry, StreamId};
+use crate::shard::{Closing, Host, Shard, StreamEntry, StreamId};
 use crate::store::error::StoreError;
-use crate::stream::Stream;
 use crate::util::time::Timestamp;
-use std::sync::{Arc, Mutex, PoisonError};
-
-/// Streams and consumers that have left the engine, and whose files are still to be written and closed.
-#[derive(Default)]
-pub struct Closing {
-    assets: Vec<Mutex<Stopped>>,
-}
-
-enum Stopped {
-    Stream(Box<Stream>),
-    Consumer(Box<Consumer>),
-}
-
-impl Closing {
-    /// Writes and closes everything, and returns warnings for the log. It waits for the disk.
-    pub fn run(self, parallel_for: &ParallelFor, now: Timestamp) -> Vec<String> {
-        let stop = |asset: &Mutex<Stopped>| match &mut *asset
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-        {
-            Stopped::Stream(stream) => {
-                let error = match stream.start_stop(now) {
-                    Ok(job) => job?.run().err()?.error().to_string(),
-                    Err(error) => error.to_string(),
-                };
-                Some(format!("Could not stop stream '{}': {error}", stream.config().name))
-            }
-            Stopped::Consumer(consumer) => {
-                let error = consumer.stop(now).err()?;
-                Some(format!("Could not stop consumer '{}': {error}", consumer.name()))
-            }
-        };
-        crate::util::parallel::all_of(parallel_for, &self.assets, stop)
-            .into_iter()
-            .flatten()
-            .collect()
-    }
-
-    /// Whether one part has done enough.
-    pub(crate) fn is_full(&self) -> bool {
-        self.assets.len() >= MAX_CONSUMERS_PER_TURN
-    }
-
-    /// Like [`Closing::run`], under the shard's lock.
-    pub(crate) fn run_now(self, cx: &mut ShardContext<'_>) {
-        for warning in self.run(cx.files.parallel_for(), cx.now) {
-            cx.out.log(Level::Warn, &warning);
-        }
-    }
-}
 
 impl Shard {
     /// Like [`Shard::delete_stream`], for a stream that may be offline or missing.
@@ -189,7 +136,7 @@ impl Shard {
                 return Progress::Done(closing);
             }
             if let Some(entry) = shard.streams.get_mut(id) {
-                entry.closing.assets.append(&mut closing.assets);
+                entry.keep_closing(closing);
             }
             Progress::More
         };
@@ -215,73 +162,7 @@ impl Shard {
         self.context(now, out).abort_snapshots_of(id);
         let Some(mut entry) = self.take_stream(id, now, out) else { return true };
         entry.add_usage(-entry.used_bytes, &self.context(now, out));
-        closing.assets.append(&mut entry.closing.assets);
-        closing.assets.push(Mutex::new(Stopped::Stream(Box::new(entry.stream))));
+        entry.close(closing);
         true
-    }
-}
-
-impl StreamEntry {
-    /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go with the stream's.
-    fn dismiss_consumers(&mut self, cx: &mut ShardContext<'_>) -> Progress<()> {
-        let is_leased = self.queue.is_leased();
-        if self.is_busy() || !self.consumers.is_empty() {
-            self.queue.suspend(Phase::Ending, cx.backlog);
-        }
-        if is_leased {
-            return Progress::AwaitsStore(self.id);
-        }
-        for _ in 0..MAX_CONSUMERS_PER_TURN {
-            let Some(consumer) = self.consumers.first() else {
-                return if self.drain_effects(cx) { Progress::Done(()) } else { Progress::More };
-            };
-            if let Some(entry) = self.consumers.get_mut(consumer) {
-                entry.consumer.delete_with_stream(cx.now);
-            }
-            self.drop_consumer(consumer, cx);
-        }
-        Progress::More
-    }
-
-    /// Carries out a bounded number of the effects that a suspended stream has left, among them changes of its usage.
-    /// Returns whether that was all.
-    fn drain_effects(&mut self, cx: &mut ShardContext<'_>) -> bool {
-        self.pump_stream(cx);
-        !self.is_cut_short
-    }
-
-    /// Moves a bounded number of its consumers into `closing`. Returns whether the stream can follow.
-    fn unload_consumers(&mut self, closing: &mut Closing, cx: &mut ShardContext<'_>) -> bool {
-        self.queue.suspend(Phase::Ending, cx.backlog);
-        for _ in 0..MAX_CONSUMERS_PER_TURN {
-            let Some(id) = self.consumers.first() else { break };
-            self.with_consumer(id, cx, |entry, _| entry.consumer.announce_shutdown());
-            if let Some(entry) = self.take_consumer(id, cx) {
-                closing.assets.push(Mutex::new(Stopped::Consumer(Box::new(entry.consumer))));
-            }
-        }
-        self.consumers.is_empty() && self.drain_effects(cx)
-    }
-
-    /// Stops the stream and its consumers with the server, and adds their final writes to `jobs`.
-    pub(crate) fn start_stop(
-        &mut self,
-        jobs: &mut Vec<(String, Arc<DiskJob>)>,
-        cx: &mut ShardContext<'_>,
-    ) {
-        for id in self.consumers.ids().collect::<Vec<_>>() {
-            self.with_consumer(id, cx, |entry, _| entry.consumer.announce_shutdown());
-            if let Some(entry) = self.consumers.get_mut(id)
-                && let Some(job) = entry.consumer.start_stop(cx.now)
-            {
-                jobs.push((format!("consumer '{}'", entry.consumer.name()), job));
-            }
-        }
-        std::mem::take(&mut self.closing).run_now(cx);
-        let label = format!("stream '{}'", self.name);
-        match self.stream.start_stop(cx.now) {
-            Ok(job) => jobs.extend(job.map(|job| (label, job))),
-            Err(error) => cx.out.log(Level::Warn, &format!("Could not stop {label}: {error}")),
-        }
     }
 }

@@ -2,11 +2,9 @@
 
 pub(crate) mod assignments;
 pub(crate) mod consumer_builder;
-pub(crate) mod consumers;
 pub(crate) mod create;
 pub(crate) mod delete;
 pub(crate) mod offline;
-pub(crate) mod retention;
 pub(crate) mod staging;
 pub(crate) mod subscriptions;
 pub(crate) mod update;

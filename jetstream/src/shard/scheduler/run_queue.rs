@@ -83,11 +83,8 @@ impl RunQueue {
         &mut self,
         step: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
     ) {
-        let mut step = Some(step);
-        self.push(Runnable::Step(Box::new(move |shard, now, out| {
-            step.take().into_iter().for_each(|step| step(shard, now, out));
-            Progress::Done(())
-        })));
+        let call = steps(|_, _, _| Progress::Done(()), |shard, (), now, out| step(shard, now, out));
+        self.push(Runnable::Step(call));
     }
 }
 

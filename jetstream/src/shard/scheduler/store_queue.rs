@@ -3,7 +3,7 @@
 
 use super::job::Continuation;
 use super::run_queue::{RunQueue, Runnable};
-use crate::shard::assets::retention::Release;
+use crate::shard::entry::retention::Release;
 use crate::shard::exchange::stream_of_request;
 use crate::shard::{AssetId, ConsumerId, Incoming, StreamId, StreamKey, Target, Trace};
 use crate::util::meter::{Charge, Meter};

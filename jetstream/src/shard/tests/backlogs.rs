@@ -214,7 +214,7 @@ fn a_stream_learns_the_filters_of_many_consumers_before_it_takes_a_message() {
     let update = r#"{"name":"s","subjects":["s.*"],"storage":"memory","retention":"interest"}"#;
     bench.publish_in("$G", "$JS.API.STREAM.UPDATE.s", "inbox", "", update);
     assert!(
-        bench.engine.streams.values().any(|entry| entry.notifications.has_unaware()),
+        bench.engine.streams.values().any(|entry| entry.has_unaware_consumers()),
         "it took one turn"
     );
     for subject in ["s.0", "s.nobody", "s.999"] {

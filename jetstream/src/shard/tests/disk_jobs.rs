@@ -2,7 +2,7 @@
 
 use super::sharding::facts;
 use super::*;
-use crate::shard::scheduler::slow_read::MAX_UNFINISHED;
+use crate::shard::entry::slow_read::MAX_UNFINISHED;
 use crate::shard::{GroupId, StreamEntry};
 use crate::store::Access;
 use crate::store::file::encryption::Cipher;

@@ -1,7 +1,6 @@
 //! Creating, updating and deleting the consumers of a stream.
 
-use super::consumer_builder::{ConsumerBuilder, ConsumerFiles};
-use super::offline::StoredConsumer;
+use super::effects::Listeners;
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
 use crate::config::{ConsumerConfig, RetentionPolicy};
@@ -10,8 +9,9 @@ use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::{Consumer, Counted, Turn};
 use crate::disk::remove_dir_if_exists;
+use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
+use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
-use crate::shard::effects::Listeners;
 use crate::shard::recovery::files::Opened;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;

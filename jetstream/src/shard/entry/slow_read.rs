@@ -8,8 +8,8 @@
 //! several subjects keeps the store, for at most 1,024 messages: its reply must be of one moment.
 
 use super::readers::Reader;
-use super::run_queue::Runnable;
 use super::store_jobs::Cost;
+use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::{ConsumerId, Host, Incoming, Outgoing, ShardContext, StreamEntry};
 use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
 use crate::store::{Access, Store};

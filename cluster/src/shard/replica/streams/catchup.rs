@@ -4,15 +4,14 @@
 //! acknowledges each message once stored, which bounds the bytes in flight. The replica applies no log entries
 //! meanwhile. Stored messages survive a restart, after which the replica asks for the rest.
 //!
-//! The leader's side is [`super::catchup_sender`].
+//! The leader's side is [`crate::shard::replica::catchup_sender`].
 //!
 //! Invariant: a replica has at most one open request, and takes messages only from that request's
 //! inbox.
 
-use super::Worklists;
+use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
 use super::repair::{self, Repair};
-use super::streams::StreamReplica;
 use crate::entries::stream::StreamOp;
 use crate::raft::Time;
 use crate::raft::types::Index;
@@ -32,9 +31,9 @@ const RETRY_INTERVAL: Time = Time::from_millis(250);
 /// How often the progress of a long catch-up is logged.
 const REPORT_EVERY: Time = Time::from_secs(10);
 /// Bytes that the leader sends, or a replica stores, in one turn.
-pub(super) const MAX_BYTES_PER_TURN: usize = 1 << 20;
+pub(crate) const MAX_BYTES_PER_TURN: usize = 1 << 20;
 /// Bytes charged per message in addition to its size.
-pub(super) const OVERHEAD: usize = 256;
+pub(crate) const OVERHEAD: usize = 256;
 /// Bytes that a replica buffers while its store is busy. A reference leader keeps 64 MiB in flight.
 const MAX_KEPT_BYTES: usize = 160 << 20;
 /// The most catch-ups that one server requests at a time.
@@ -43,10 +42,10 @@ const MAX_REQUESTED: usize = 32;
 /// The header of the last entry in which a leader of ours sends its positions in its sources, as
 /// JSON. The messages that showed them may be removed. They may be ahead of that entry, but cover
 /// only committed messages, which the replica applies before it leads.
-pub(super) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
+pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
 /// The header of that entry with the sender's commit index. Its store lacks the messages that entries
 /// up to there have replaced, so the replica must not be read before it has applied those.
-pub(super) const COMMIT_INDEX: &str = "Nats-Commit-Index";
+pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 
 /// The catch-up of a replica on this server.
 pub(crate) struct CatchUp {
@@ -69,19 +68,10 @@ impl CatchUp {
     pub fn has_messages(&self) -> bool {
         !self.messages.is_empty() || self.repair.as_ref().is_some_and(|repair| repair.has_task)
     }
-
-    /// Keeps a message until it can be stored, unless too many wait.
-    pub fn received(&mut self, message: &Incoming, now: Time) {
-        if self.bytes < MAX_KEPT_BYTES {
-            self.due = now + STALLED_AFTER;
-            self.bytes += message.payload.len() + OVERHEAD;
-            self.messages.push_back(message.clone());
-        }
-    }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct SyncRequest {
+pub(crate) struct SyncRequest {
     #[serde(default)]
     pub peer: String,
     pub first_seq: u64,
@@ -100,13 +90,8 @@ pub(super) struct SyncRequest {
 
 impl StreamReplica {
     /// Starts fetching the messages after a replica's last one, up to `last`.
-    pub(super) fn start_catch_up(
-        &mut self,
-        last: StreamSequence,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        self.start_fetching(last, None, work, cx);
+    pub(super) fn start_catch_up(&mut self, last: StreamSequence, cx: &mut ClusterContext<'_>) {
+        self.start_fetching(last, None, cx);
         self.report_catch_up(cx);
     }
 
@@ -115,7 +100,6 @@ impl StreamReplica {
         &mut self,
         last: StreamSequence,
         repair: Option<Repair>,
-        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
         let (inbox, messages, time) = (String::new(), VecDeque::new(), cx.time);
@@ -124,9 +108,9 @@ impl StreamReplica {
         if self.leads.is_some() {
             cx.groups.step_down(self.id, None, cx.time, cx.out);
         }
-        work.stalled.insert(self.id);
-        self.update_status(work, cx);
-        self.request_catch_up(work, cx);
+        cx.work.stalled.insert(self.id);
+        self.update_status(cx);
+        self.request_catch_up(cx);
     }
 
     fn report_catch_up(&self, cx: &mut ClusterContext<'_>) {
@@ -141,14 +125,14 @@ impl StreamReplica {
 
     /// Asks the leader for what is still missing, with a new inbox: late messages of an earlier request would be
     /// out of order.
-    pub(super) fn request_catch_up(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
-        self.close_inbox(work, cx);
+    pub(super) fn request_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
+        self.close_inbox(cx);
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         let Some((stream, raft)) = cx.engine.stream(self.stream).zip(cx.groups.raft(self.id))
         else {
             return;
         };
-        if self.failure.is_some() || work.inboxes.len() >= MAX_REQUESTED {
+        if self.failure.is_some() || cx.work.inboxes.len() >= MAX_REQUESTED {
             return;
         }
         let mut request = SyncRequest {
@@ -192,7 +176,7 @@ impl StreamReplica {
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
         catch_up.inbox.push_str("$JSC.R.");
         cx.random.append_name(8, &mut catch_up.inbox);
-        work.inboxes.insert(catch_up.inbox.clone(), self.id);
+        cx.work.inboxes.insert(catch_up.inbox.clone(), self.id);
         cx.out.subscribe(system, self.id.client(), &catch_up.inbox, None, Target::Cluster);
         // Serializing a plain struct cannot fail.
         let json = serde_json::to_vec(&request).unwrap_or_default();
@@ -201,25 +185,36 @@ impl StreamReplica {
         cx.out.send(system, self.id.client(), message);
     }
 
+    /// Keeps a message of the catch-up until it can be stored, unless too many wait.
+    pub fn catch_up_received(&mut self, message: &Incoming, now: Time) {
+        if let Some(catch_up) =
+            self.progress.catch_up.as_mut().filter(|it| it.bytes < MAX_KEPT_BYTES)
+        {
+            catch_up.due = now + STALLED_AFTER;
+            catch_up.bytes += message.payload.len() + OVERHEAD;
+            catch_up.messages.push_back(message.clone());
+        }
+    }
+
     /// Ends the current request of a catch-up; the next one follows soon.
-    fn close_inbox(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    fn close_inbox(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         (catch_up.messages, catch_up.bytes) = (VecDeque::new(), 0);
         catch_up.due = cx.time + RETRY_INTERVAL;
         let inbox = std::mem::take(&mut catch_up.inbox);
-        if work.inboxes.remove(&inbox).is_some() {
+        if cx.work.inboxes.remove(&inbox).is_some() {
             cx.out.unsubscribe(&cx.settings.system_account, &inbox, Target::Cluster);
         }
     }
 
     /// Ends the catch-up of a replica, if it has one.
-    pub(super) fn end_catch_up(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
-        self.close_inbox(work, cx);
+    pub(super) fn end_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
+        self.close_inbox(cx);
         self.progress.catch_up = None;
     }
 
     /// Stores a bounded batch of the messages that a replica has received.
-    pub(super) fn store_caught_up(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    pub(super) fn store_caught_up(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         let system = &cx.settings.system_account;
         let (mut left, mut is_over, mut failure) = (MAX_BYTES_PER_TURN, false, None);
@@ -310,21 +305,21 @@ impl StreamReplica {
             self.progress.fetched = self.progress.fetched.max(catch_up.last);
             cx.with_stream(self.stream, |it, cx| it.sync_through(self.progress.fetched, cx));
             match catch_up.repair.take() {
-                Some(repair) => self.report_repair(&repair, work, cx),
+                Some(repair) => self.report_repair(&repair, cx),
                 None => cx
                     .out
                     .log(Level::Info, &format!("Catchup for stream {} complete", self.label())),
             }
-            self.end_catch_up(work, cx);
+            self.end_catch_up(cx);
         } else if is_over {
             if is_garbled {
                 let text = format!("Catchup for stream {} got a bad message", self.label());
                 cx.out.log(Level::Warn, &text);
             }
-            self.close_inbox(work, cx);
+            self.close_inbox(cx);
         }
         if let Some(error) = failure {
-            self.store_failed(&error, work, cx);
+            self.store_failed(&error, cx);
         }
     }
 
@@ -332,21 +327,19 @@ impl StreamReplica {
     pub(super) fn end_repair_job(
         &mut self,
         restored: StoreResult<u64>,
-        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) {
-        self.progress.job = None;
         let Some(CatchUp { repair: Some(repair), .. }) = &mut self.progress.catch_up else {
             return;
         };
         match restored {
             Ok(restored) => repair.restored += restored,
-            Err(error) => self.store_failed(&error, work, cx),
+            Err(error) => self.store_failed(&error, cx),
         }
     }
 
     /// Logs the progress of a long catch-up, and repeats the request of a stalled one.
-    pub(super) fn check_catch_up(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    pub(in crate::shard::replica) fn check_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = &mut self.progress.catch_up else { return };
         let is_due = catch_up.due <= cx.time && !catch_up.has_messages();
         if catch_up.reported + REPORT_EVERY <= cx.time {
@@ -354,7 +347,7 @@ impl StreamReplica {
             self.report_catch_up(cx);
         }
         if is_due {
-            self.request_catch_up(work, cx);
+            self.request_catch_up(cx);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Who may lease a stream's store next, in order to read.
 
-use super::run_queue::{RunQueue, Runnable};
-use super::store_queue::StoreQueue;
+use crate::shard::scheduler::run_queue::{RunQueue, Runnable};
+use crate::shard::scheduler::store_queue::StoreQueue;
 use crate::store::{Access, Store};
 
 /// How many accesses are remembered as prefetched: more than can wait for one stream at the same time.

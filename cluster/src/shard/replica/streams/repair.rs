@@ -10,8 +10,7 @@
 //! Invariant: a sequence counts as unrecoverable only after every other member has reported it
 //! lost.
 
-use super::Worklists;
-use super::streams::StreamReplica;
+use super::StreamReplica;
 use crate::entries::stream::StreamOp;
 use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
@@ -67,7 +66,7 @@ pub(crate) struct Repair {
     /// The peer that was asked last.
     pub peer: Option<PeerId>,
     /// The peers that have lost a sequence too.
-    also_lost: BTreeMap<u64, BTreeSet<PeerId>>,
+    also_lost: BTreeMap<StreamSequence, BTreeSet<PeerId>>,
     /// A task puts messages back, or the replica has not resumed since.
     pub has_task: bool,
     pub restored: u64,
@@ -104,7 +103,7 @@ impl Repair {
             if let [ALSO_LOST, sequence @ ..] = &**payload
                 && let Ok(sequence) = sequence.try_into().map(u64::from_le_bytes)
             {
-                let lacking = self.also_lost.entry(sequence).or_default();
+                let lacking = self.also_lost.entry(sequence.into()).or_default();
                 lacking.extend(self.peer);
                 if lacking.len() >= peers && stream.is_lost(sequence.into()) {
                     self.unrecoverable += 1;
@@ -127,7 +126,7 @@ impl Repair {
 
 impl StreamReplica {
     /// Starts the repair of a replica that has lost messages.
-    pub(super) fn repair_if_damaged(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    pub(super) fn repair_if_damaged(&mut self, cx: &mut ClusterContext<'_>) {
         let progress = &self.progress;
         if self.failure.is_some() || progress.catch_up.is_some() || progress.snapshot.is_some() {
             return;
@@ -144,19 +143,14 @@ impl StreamReplica {
             self.label()
         );
         cx.out.log(Level::Warn, &text);
-        work.repairs.damaged += 1;
+        cx.work.repairs.damaged += 1;
         self.advise_repair("REPLICA_DAMAGED", json!({ "first_seq": first, "last_seq": last }), cx);
         let end = if is_up_to_date { last } else { StreamSequence::ZERO };
-        self.start_fetching(end, Some(Repair::default()), work, cx);
+        self.start_fetching(end, Some(Repair::default()), cx);
     }
 
     /// Logs, counts and announces a finished repair.
-    pub(super) fn report_repair(
-        &mut self,
-        repair: &Repair,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn report_repair(&mut self, repair: &Repair, cx: &mut ClusterContext<'_>) {
         let (label, Repair { restored, unrecoverable, .. }) = (self.label(), repair);
         let text = format!("JetStream stream {label} is repaired: {restored} messages restored");
         cx.out.log(Level::Info, &text);
@@ -166,26 +160,20 @@ impl StreamReplica {
             );
             cx.out.log(Level::Error, &text);
         }
-        work.repairs.restored += restored;
-        work.repairs.unrecoverable += unrecoverable;
+        cx.work.repairs.restored += restored;
+        cx.work.repairs.unrecoverable += unrecoverable;
         let facts = json!({ "restored": restored, "unrecoverable": unrecoverable });
         self.advise_repair("REPLICA_REPAIRED", facts, cx);
     }
 
     /// Compares a follower's digest with its leader's; logs, counts and announces a difference.
-    pub(super) fn compare_digest(
-        &mut self,
-        part: u64,
-        hash: u64,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn compare_digest(&mut self, part: u64, hash: u64, cx: &mut ClusterContext<'_>) {
         if self.leads.is_some() {
             return;
         }
         let Some((digest, matches)) = self.progress.digest.compare(part, hash) else { return };
-        work.repairs.compared += 1;
-        work.repairs.mismatched += u64::from(!matches);
+        cx.work.repairs.compared += 1;
+        cx.work.repairs.mismatched += u64::from(!matches);
         if matches || !self.progress.digest.may_report(cx.time) {
             return;
         }

@@ -2,14 +2,13 @@
 //!
 //! Invariant: a store has at most one lease, and returns to its stream when that job is finished.
 
-use super::job::{Job, JobClass};
-use super::run_queue::{MAX_CONSUMERS_PER_TURN, Runnable};
-use super::store_queue::Phase;
 use crate::config::{RetentionPolicy, StorageType};
 use crate::disk::DiskJob;
 use crate::shard::recovery::paths;
+use crate::shard::scheduler::job::{Job, JobClass};
 use crate::shard::scheduler::job_queue::JobQueue;
-use crate::shard::scheduler::store_queue::Backlog;
+use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Runnable};
+use crate::shard::scheduler::store_queue::{Backlog, Phase};
 use crate::shard::timers::Asset;
 use crate::shard::{ShardContext, ShardEvent, StreamEntry};
 use crate::store::Store;
@@ -189,7 +188,7 @@ impl StreamEntry {
     }
 
     /// Does the next step of a stream's unfinished work, or starts the job that it needs.
-    pub(super) fn run_unfinished(&mut self, cx: &mut ShardContext<'_>) {
+    pub(crate) fn run_unfinished(&mut self, cx: &mut ShardContext<'_>) {
         let (cost, now) = (self.cost_by_size(), cx.now);
         if let Some(filter) = self.stream.wanted_last() {
             let last = move |store: &mut dyn Store| {

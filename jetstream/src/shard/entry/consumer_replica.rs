@@ -2,15 +2,15 @@
 //!
 //! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
 
+use super::retention::Release;
+use super::store_jobs::{Cost, Moment};
 use crate::config::{AckPolicy, StorageType};
 use crate::consumer::store::state::ConsumerState;
 use crate::consumer::store::{ConsumerStore, codec};
 use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
-use crate::shard::assets::retention::Release;
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::store_jobs::{Cost, Moment};
 use crate::shard::{
     AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, Outgoing,
     ShardContext, ShardEvent, StreamEntry,
@@ -422,7 +422,7 @@ impl StreamEntry {
             })
     }
 
-    /// Starts the job of [`StateWrites::begin`](super::consumer_state::StateWrites::begin). False if the consumer is gone.
+    /// Starts the job of [`StateWrites::begin`](super::state_writes::StateWrites::begin). False if the consumer is gone.
     fn spawn_save(
         &mut self,
         id: ConsumerId,
@@ -449,6 +449,11 @@ impl StreamEntry {
     /// Whether a task is writing the files of this consumer, or of any consumer of this stream.
     pub fn is_saving(&self, id: AssetId) -> bool {
         self.saving.is_saving(id)
+    }
+
+    /// Drops the files that such a task has reopened, if the assignment has not used them.
+    pub(crate) fn forget_saved(&mut self) {
+        self.saving.forget_result();
     }
 
     /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated consumer. It keeps its

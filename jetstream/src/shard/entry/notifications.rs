@@ -1,9 +1,9 @@
 //! Notifications for all consumers of a stream, which take several turns if those are many.
 
-use super::{ConsumerId, ConsumerSet};
 use crate::config::RetentionPolicy;
 use crate::consumer::Turn;
 use crate::consumer::index::filters as filters_of;
+use crate::shard::{ConsumerId, ConsumerSet};
 use crate::store::filter::SubjectFilter;
 use crate::stream::Stream;
 use crate::types::StreamSequence;

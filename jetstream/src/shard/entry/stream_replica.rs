@@ -6,12 +6,12 @@
 //! [`Shard::can_apply`](crate::shard::Shard::can_apply), with [`StreamEntry::end_applying`] after
 //! each run.
 
+use super::store_jobs::Cost;
 use crate::api::error::ApiError;
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::{StorageType, StreamConfig};
 use crate::shard::assets::update::store_config;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
-use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
 use crate::store::deletes::ReplicatedState;
 use crate::store::error::{StoreError, StoreResult};

@@ -4,19 +4,24 @@
 //! committed entries. Once entries are durable in the stream's own files, a snapshot replaces them in the log.
 //!
 //! Invariant: a replica reaches no other one. It reports itself consistent only while it has
-//! replayed its log and lacks no message. How it applies entries is in [`super::apply`], and how it
-//! fetches messages in [`super::catchup`] and [`super::repair`].
+//! replayed its log and lacks no message. How it applies entries is in [`apply`], and how it
+//! fetches messages in [`catchup`] and [`repair`].
 
-use super::apply::Progress;
+mod apply;
+pub(super) mod catchup;
+pub(crate) mod repair;
+
+use super::checks;
 use super::compaction::PendingSnapshot;
+use super::digests::ReplicaDigest;
 use super::propose::propose_all;
-use super::{Worklists, checks};
 use crate::entries::stream::{StreamOp, encode_all};
 use crate::meta::assignment::StreamAssignment;
 use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use crate::raft::{Raft, State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
+use apply::Progress;
 use bytes::Bytes;
 use jetstream::config::StorageType;
 use jetstream::shard::{GroupId, Level, StreamEntry, StreamId, Target};
@@ -31,20 +36,20 @@ const CURRENT_FOR: Time = Time::from_millis(750);
 
 /// This server's replica of a stream.
 pub(crate) struct StreamReplica {
-    pub(super) id: GroupId,
+    id: GroupId,
     /// The stream's id in the engine.
-    pub(super) stream: StreamId,
-    pub(super) account: String,
-    pub(super) name: String,
+    stream: StreamId,
+    account: String,
+    name: String,
     /// The name of its group.
-    pub(super) group: String,
+    group: String,
     /// The subject on which replicas ask the leader for a catch-up.
-    pub(super) sync: String,
-    pub(super) leads: Option<Term>,
-    pub(super) leader: Option<PeerId>,
-    pub(super) progress: Progress,
+    sync: String,
+    leads: Option<Term>,
+    leader: Option<PeerId>,
+    progress: Progress,
     /// The error that stopped this replica from applying entries.
-    pub(super) failure: Option<String>,
+    failure: Option<String>,
     snapshot: PendingSnapshot,
 }
 
@@ -79,9 +84,82 @@ impl StreamReplica {
         self.leads.is_some()
     }
 
-    /// How far it has applied its log.
-    pub fn progress(&self) -> &Progress {
-        &self.progress
+    /// The stream's id in the engine.
+    pub fn stream(&self) -> StreamId {
+        self.stream
+    }
+
+    pub fn account(&self) -> &str {
+        &self.account
+    }
+
+    pub(super) fn digest(&self) -> &ReplicaDigest {
+        &self.progress.digest
+    }
+
+    /// Whether it fetches messages from a peer.
+    pub fn is_catching_up(&self) -> bool {
+        self.progress.catch_up.is_some()
+    }
+
+    /// Whether it has yet to install a snapshot.
+    pub fn awaits_snapshot(&self) -> bool {
+        self.progress.snapshot.is_some()
+    }
+
+    /// When it was last seen up to date with a leader.
+    pub fn current_at(&self) -> Option<Time> {
+        self.progress.current_at
+    }
+
+    /// Whether it has nothing left to resume, or has failed.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.progress.is_idle() || self.failure.is_some()
+    }
+
+    /// Whether it serves a request for a catch-up on `subject`, or for a repair of `group`.
+    pub(super) fn serves(&self, subject: &str, group: &str) -> bool {
+        if subject.starts_with(repair::PREFIX) {
+            self.group == group && self.progress.is_open && self.progress.snapshot.is_none()
+        } else {
+            self.sync == subject && self.leads()
+        }
+    }
+
+    /// Whether a consumer's leader should leave this server: the replica has failed, catches up, or
+    /// has not been current for `limit`, counted from `since` at the earliest.
+    pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
+        let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
+        self.failure.is_some()
+            || (self.is_catching_up() && has_leader)
+            || self.progress.current_at.unwrap_or_default().max(since) + limit < cx.time
+    }
+
+    /// Lets an idle replica count as current until `at`, without a check.
+    pub(super) fn extend_current(&mut self, at: Time) {
+        self.progress.current_at = Some(at);
+    }
+
+    /// Whether it could go on while changes of its assignment wait for its store.
+    pub(super) fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
+        cx.changes.is_blocked(&self.account, &self.name) && self.can_resume(cx.engine)
+    }
+
+    /// Follows up on a run of records that it has applied.
+    pub(super) fn applied(&mut self, cx: &mut ClusterContext<'_>) {
+        self.compact_if_long(cx);
+        if self.progress.current_at.is_none() {
+            // Readers wait for this.
+            self.update_status(cx);
+        }
+    }
+
+    /// Leaves its group, and removes its log.
+    pub(super) fn leave(mut self, cx: &mut ClusterContext<'_>) {
+        self.end_catch_up(cx);
+        cx.out.unsubscribe(&cx.settings.system_account, &self.sync, Target::Cluster);
+        cx.close_group(self.id, &self.group);
+        cx.changes.resume_deferred(&self.account, &self.name);
     }
 
     /// The error that stopped it from applying entries.
@@ -104,32 +182,27 @@ impl StreamReplica {
         format!("'{} > {}'", self.account, self.name)
     }
 
-    pub(super) fn on_event(
-        &mut self,
-        event: GroupEvent,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn on_event(&mut self, event: GroupEvent, cx: &mut ClusterContext<'_>) {
         let system = &cx.settings.system_account;
         let stream = self.stream;
         match event {
             GroupEvent::Opened(snapshot) => {
                 if let Err(error) = cx.try_with_stream(stream, StreamEntry::replicate_stream) {
-                    return self.fail(error.to_string(), work, cx);
+                    return self.fail(error.to_string(), cx);
                 }
                 self.progress.is_open = true;
                 self.progress.replayed_through =
                     cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();
                 if let Some(snapshot) = snapshot {
-                    self.restore(&snapshot.data, work, cx);
+                    self.restore(&snapshot.data, cx);
                 }
-                self.update_status(work, cx);
+                self.update_status(cx);
             }
-            GroupEvent::Restore(snapshot) => self.restore(&snapshot.data, work, cx),
+            GroupEvent::Restore(snapshot) => self.restore(&snapshot.data, cx),
             GroupEvent::Leads(term) => {
                 (self.leads, self.leader) = (Some(term), Some(cx.own));
                 self.progress.elected_at = cx.time;
-                self.start_leading(term, work, cx);
+                self.start_leading(term, cx);
                 cx.out.subscribe(system, self.id.client(), &self.sync, None, Target::Cluster);
                 let text = format!("JetStream cluster new stream leader for {}", self.label());
                 cx.out.log(Level::Info, &text);
@@ -146,18 +219,18 @@ impl StreamReplica {
             GroupEvent::Leader(leader) => {
                 self.leader = leader;
                 if leader.is_some_and(|leader| leader != cx.own) {
-                    self.request_catch_up(work, cx);
+                    self.request_catch_up(cx);
                 }
             }
             // The assignment decides whether the replica is removed.
             GroupEvent::Removed | GroupEvent::Notice(..) => {}
-            GroupEvent::Failed(error) => self.fail(error, work, cx),
+            GroupEvent::Failed(error) => self.fail(error, cx),
         }
     }
 
     /// Starts serving publishers. If the store has messages that the log does not account for (the stream was
     /// unreplicated, or restored), a snapshot in the log tells the followers to fetch them.
-    fn start_leading(&mut self, term: Term, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    fn start_leading(&mut self, term: Term, cx: &mut ClusterContext<'_>) {
         let stream = self.stream;
         let with_sources = cx.engine.settings().snapshot_sources;
         let ahead = cx.engine.replica(stream).filter(|replica| replica.is_ahead_of_log());
@@ -169,16 +242,11 @@ impl StreamReplica {
             });
         }
         cx.with_stream(stream, |it, cx| it.lead_stream(true, cx));
-        self.update_status(work, cx);
+        self.update_status(cx);
     }
 
     /// Returns whether the replica is complete and up to date.
-    pub(super) fn check(
-        &mut self,
-        is_settling: bool,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> bool {
+    pub(super) fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) -> bool {
         let Some(stream) = cx.engine.stream(self.stream) else { return false };
         // A snapshot replaces the message that did not fit, and may remove others.
         let error =
@@ -189,30 +257,25 @@ impl StreamReplica {
             cx.out.log(Level::Info, &text);
         } else if let Some(error) = stream.write_error().filter(|_| self.failure.is_none()) {
             // A write or a sync in the background has failed.
-            self.store_failed(&error.clone(), work, cx);
+            self.store_failed(&error.clone(), cx);
             return false;
         }
         if stream.has_review() {
-            work.reviewing.insert(self.id);
+            cx.work.reviewing.insert(self.id);
         }
         if (self.failure.is_some() || self.progress.catch_up.is_some())
             && let Some(successor) = checks::ready_successor(self.id, false, cx)
         {
             cx.groups.step_down(self.id, Some(successor), cx.time, cx.out);
         }
-        self.repair_if_damaged(work, cx);
-        self.follow_limits(is_settling, work, cx);
-        self.update_status(work, cx);
+        self.repair_if_damaged(cx);
+        self.follow_limits(is_settling, cx);
+        self.update_status(cx);
         self.progress.current_at.is_some() && self.is_up_to_date(cx)
     }
 
     /// Brings the limits in force in line with the configuration, where no client's update does.
-    pub(super) fn follow_limits(
-        &mut self,
-        is_settling: bool,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn follow_limits(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.engine.stream(self.stream) else { return };
         if self.leads.is_some() {
             // A new leader may have missed an update that the log has, and must not undo it. Within
@@ -236,7 +299,7 @@ impl StreamReplica {
             return;
         }
         if differs {
-            self.enforce_limits(limits, work, cx);
+            self.enforce_limits(limits, cx);
         } else {
             // Its entries carry no rules, so they must not be replayed under the new configuration.
             self.progress.is_updated = false;
@@ -253,7 +316,7 @@ impl StreamReplica {
     }
 
     /// Tells a stream replica whether it is consistent, is current, and knows all its consumers.
-    pub(super) fn update_status(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    pub(super) fn update_status(&mut self, cx: &mut ClusterContext<'_>) {
         let is_up_to_date = self.is_up_to_date(cx);
         let Some(stream) = cx.engine.stream(self.stream) else { return };
         let progress = &mut self.progress;
@@ -274,7 +337,7 @@ impl StreamReplica {
             && stream.lost().is_none();
         if !is_whole || self.failure.is_some() {
             progress.current_at = None;
-            work.checks.watch(self.id);
+            cx.work.checks.watch(self.id);
         } else if is_up_to_date {
             if progress.current_at.is_none() {
                 progress.whole_since = cx.time;
@@ -286,7 +349,7 @@ impl StreamReplica {
         // After a power loss, the part of the store that replay has not compared yet may have holes.
         let is_consistent =
             is_whole && (progress.current_at.is_some() || !stream.is_ahead_of_log());
-        let knows_consumers = stream.removes_acknowledged() && work.trusts_assignments && {
+        let knows_consumers = stream.removes_acknowledged() && cx.work.trusts_assignments && {
             let assigned = cx.meta.assignments().stream(&self.account, &self.name);
             let hosted = cx.engine.entry(self.stream).map_or(0, |it| it.consumers().public_count());
             assigned.is_some_and(|assigned| assigned.consumers.len() <= hosted)
@@ -294,7 +357,7 @@ impl StreamReplica {
         };
         let is_online = |peer| cx.nodes.is_online(peer);
         let lacks_space =
-            work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
+            cx.work.full_servers.are_needed_by(cx.groups.peers(self.id), is_online, cx.time);
         let replica_status =
             ReplicaStatus { is_consistent, is_current, knows_consumers, lacks_space };
         let before = stream.replica_status();
@@ -305,7 +368,7 @@ impl StreamReplica {
     }
 
     /// Whether it leads, or has applied all that its leader has committed.
-    pub(super) fn is_up_to_date(&self, cx: &ClusterContext<'_>) -> bool {
+    fn is_up_to_date(&self, cx: &ClusterContext<'_>) -> bool {
         cx.groups.raft(self.id).is_some_and(|raft| match raft.state() {
             State::Leader => self.leads(),
             _ => raft.leader().is_some() && raft.current(cx.time) && !raft.damaged(),
@@ -348,7 +411,7 @@ impl StreamReplica {
     }
 
     /// Takes a snapshot if the log is long.
-    pub(super) fn compact_if_long(&mut self, cx: &mut ClusterContext<'_>) {
+    fn compact_if_long(&mut self, cx: &mut ClusterContext<'_>) {
         let stream = cx.engine.stream(self.stream);
         let in_memory = stream.is_some_and(|stream| stream.config().storage == StorageType::Memory);
         let entries = cx.groups.compactable(self.id).map(|(_, entries)| entries);
@@ -386,3 +449,34 @@ impl StreamReplica {
 
 /// The replicas of a shard, by group.
 pub(super) type StreamReplicas = BTreeMap<GroupId, StreamReplica>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jetstream::store::deletes::ReplicatedState;
+
+    #[test]
+    fn only_a_leader_serves_catch_ups_and_only_a_whole_store_serves_repairs() {
+        let mut replica = StreamReplica {
+            id: GroupId::new(1),
+            stream: StreamId::new(2),
+            account: "A".into(),
+            name: "S".into(),
+            group: "G".into(),
+            sync: "sync".into(),
+            leads: None,
+            leader: None,
+            progress: Progress::default(),
+            failure: None,
+            snapshot: PendingSnapshot::default(),
+        };
+        let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
+        assert_eq!(serves(&replica), (false, false));
+        replica.progress.is_open = true;
+        assert_eq!(serves(&replica), (false, true));
+        (replica.leads, replica.progress.snapshot) =
+            (Some(Term(1)), Some(ReplicatedState::default()));
+        assert_eq!(serves(&replica), (true, false));
+        assert!(!replica.is_at_rest() && !replica.serves("other", "G"));
+    }
+}

@@ -3,7 +3,7 @@
 //! A job does that. Nothing else may change the files meanwhile, so the cluster changes neither the consumer nor its
 //! stream while it [`is_saving`](crate::shard::StreamEntry::is_saving).
 
-use super::consumer::LARGE_STATE;
+use super::consumer_replica::LARGE_STATE;
 use crate::consumer::Consumer;
 use crate::consumer::store::{ConsumerStore, codec};
 use crate::disk::DiskJob;

@@ -1,4 +1,18 @@
 //! The entries of a shard: each stream with its store and its consumers. No entry reaches another.
+//!
+//! Only this folder sees an entry's private parts, and calls one on behalf of another.
+
+pub(crate) mod closing;
+pub(crate) mod consumer_replica;
+pub(crate) mod consumers;
+mod effects;
+mod notifications;
+mod readers;
+pub(crate) mod retention;
+pub(crate) mod slow_read;
+mod state_writes;
+pub(crate) mod store_jobs;
+mod stream_replica;
 
 use super::accounts::account::Account;
 use super::api::info::InfoOptions;
@@ -8,10 +22,6 @@ use super::assets::update::Updated;
 use super::commit::group_commit::SyncState;
 use super::commit::pending_replies::PendingReply;
 use super::consumer_set::Parents;
-use super::notifications::Notifications;
-use super::replica::consumer_state::StateWrites;
-use super::scheduler::readers::Readers;
-use super::scheduler::store_jobs::Maintenance;
 use super::scheduler::store_queue::{Input, Phase, StoreQueue};
 use super::tracing::Tracer;
 use super::{
@@ -29,7 +39,11 @@ use crate::stream::sourcing::StreamSourceInfo;
 use crate::stream::{Inbound, LARGE, Origin, Stream, SubscriptionId};
 use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
+use notifications::Notifications;
+use readers::Readers;
+use state_writes::StateWrites;
 use std::sync::Arc;
+use store_jobs::Maintenance;
 use thin_vec::ThinVec;
 
 /// The bytes from which a stream is large, however few messages it has.
@@ -47,24 +61,24 @@ pub struct StreamEntry {
     pub(super) consumers: ConsumerSet,
     pub(super) subscriptions: Subscriptions,
     pub(super) queue: StoreQueue,
-    pub(super) readers: Readers,
-    pub(super) notifications: Notifications,
-    pub(super) maintenance: Maintenance,
-    pub(super) saving: StateWrites,
-    pub(super) tracer: Tracer,
+    readers: Readers,
+    notifications: Notifications,
+    maintenance: Maintenance,
+    saving: StateWrites,
+    tracer: Tracer,
     burst: Burst,
     /// The last turn has left notifications or effects.
-    pub(super) is_cut_short: bool,
+    is_cut_short: bool,
     /// Its replies to direct gets that wait for a turn.
-    pub(super) unfinished_gets: usize,
+    unfinished_gets: usize,
     /// What it has added to the usage of its server and its tier.
     pub(super) used_bytes: i64,
     /// The directory of its consumers' files, once the first consumer is created.
-    pub(super) consumer_directory: Option<Arc<ConsumerDirectory>>,
+    consumer_directory: Option<Arc<ConsumerDirectory>>,
     /// What its info shows of the cluster, if there is one.
     cluster: Option<Box<StreamView>>,
     /// Consumers that have left it because it is being unloaded.
-    pub(super) closing: Closing,
+    closing: Closing,
     pub(super) sync: SyncState,
     /// The stream's creation is not durable yet.
     pub(super) is_new: bool,
@@ -204,6 +218,22 @@ impl StreamEntry {
     /// Whether work on the stream must wait: a job has its store, or its consumers are not up to date.
     pub(crate) fn is_busy(&self) -> bool {
         self.queue.is_busy()
+    }
+
+    /// Whether the last turn has left effects that it can carry out now.
+    pub(crate) fn has_effects(&self) -> bool {
+        self.is_cut_short && !self.queue.is_leased() && self.queue.phase() == Phase::Running
+    }
+
+    /// See [`Readers::yields_to_replica`].
+    pub(crate) fn yields_to_replica(&mut self) -> bool {
+        self.readers.yields_to_replica(&self.queue)
+    }
+
+    /// Whether some consumers do not know of a new retention policy yet.
+    #[cfg(test)]
+    pub(crate) fn has_unaware_consumers(&self) -> bool {
+        self.notifications.has_unaware()
     }
 
     /// Suspends a stream until [`StreamEntry::begin_stream`], so that its consumers can be opened in several turns.

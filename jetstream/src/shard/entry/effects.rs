@@ -1,15 +1,15 @@
 //! Carrying out the effects of streams and consumers.
 
-use super::assets::retention::Release;
 use super::notifications::Removal;
-use super::scheduler::job::JobClass;
-use super::scheduler::run_queue::Runnable;
-use super::timers::Asset;
-use super::{
+use super::retention::Release;
+use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
+use crate::shard::scheduler::job::JobClass;
+use crate::shard::scheduler::run_queue::Runnable;
+use crate::shard::timers::Asset;
+use crate::shard::{
     ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
     StreamEntry, Target,
 };
-use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
 use crate::stream::{Stream, StreamEffect};
 use crate::types::StreamSequence;
 use crate::util::time::Timestamp;
@@ -23,7 +23,7 @@ const COST_OF_REMOVAL: usize = 4;
 const MAX_SENT_PER_TURN: usize = 16_384;
 
 /// Answers consumers' questions about interest.
-pub(super) struct Listeners<'a> {
+pub(crate) struct Listeners<'a> {
     pub out: &'a dyn Host,
     pub account: &'a str,
 }
@@ -42,7 +42,7 @@ fn turn<'a>(stream: &'a mut Stream, interest: &'a Listeners<'_>, now: Timestamp)
 
 impl StreamEntry {
     /// Carries out a stream's pending effects.
-    pub(super) fn pump_stream(&mut self, cx: &mut ShardContext<'_>) {
+    pub(crate) fn pump_stream(&mut self, cx: &mut ShardContext<'_>) {
         let (mut cost, mut sent) = (0, 0);
         while cost < MAX_NOTIFIED_PER_TURN
             && let Some(notified) =
@@ -181,7 +181,7 @@ impl StreamEntry {
     }
 
     /// Runs `f` on a consumer with its turn, then carries out the consumer's effects.
-    pub(super) fn with_consumer<R>(
+    pub(crate) fn with_consumer<R>(
         &mut self,
         id: ConsumerId,
         cx: &mut ShardContext<'_>,
@@ -195,7 +195,7 @@ impl StreamEntry {
     }
 
     /// Carries out a consumer's pending effects.
-    pub(super) fn pump_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+    pub(crate) fn pump_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let mut acked: Vec<(StreamSequence, StreamSequence)> = Vec::new();
         let mut acked_in_bulk = Vec::new();
         let mut review = None;
@@ -298,7 +298,7 @@ impl StreamEntry {
     }
 
     /// Lets a consumer deliver within its budget, or parks it at its stream.
-    pub(super) fn run_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+    pub(crate) fn run_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get_mut(id) else { return };
         if entry.unannounced || entry.handover == Handover::Created || entry.awaits_quorum() {
             entry.queued = false;
@@ -324,7 +324,7 @@ impl StreamEntry {
     }
 
     /// Runs a consumer's due timers.
-    pub(super) fn tick_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+    pub(crate) fn tick_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         self.with_consumer(id, cx, |entry, turn| entry.consumer.tick(turn));
         self.write_consumer(id, cx);
     }

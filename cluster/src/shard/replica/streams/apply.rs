@@ -6,19 +6,18 @@
 //!
 //! Invariant: entries are applied in order, each after the one before it has ended.
 
-use super::Worklists;
+use super::StreamReplica;
 use super::catchup::CatchUp;
-use super::digests::ReplicaDigest;
-use super::streams::StreamReplica;
 use crate::entries::stream::{ClientRequest, Marker, Purge, PurgeRequest, StreamOp};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::shard::api::request::audit_logged;
+use crate::shard::replica::digests::ReplicaDigest;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Removed, Shard, StreamEntry, StreamId};
+use jetstream::shard::{Level, Shard, ShardEvent, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::{StoreError, StoreResult};
@@ -35,7 +34,7 @@ const REPLY_WITHIN: Duration = Duration::from_secs(10);
 
 /// A stream replica's progress in applying its log.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(super) struct Progress {
     /// The group's log is open.
     pub is_open: bool,
     /// The log's last entry when it was opened. Publishers of entries up to it are already answered, or have given up.
@@ -83,7 +82,7 @@ impl Progress {
 }
 
 /// What a job does to a replica's store.
-pub(crate) enum StoreJob {
+pub(super) enum StoreJob {
     /// A purge or a deletion, with its request.
     Removal(StreamCall, ClientRequest),
     /// It follows [`Progress::snapshot`].
@@ -116,7 +115,7 @@ pub(super) fn awaits_blocks(
 
 impl StreamReplica {
     /// Whether the next record can be applied.
-    pub(super) fn can_apply(&self, engine: &Shard) -> bool {
+    pub(in crate::shard::replica) fn can_apply(&self, engine: &Shard) -> bool {
         self.failure.is_none()
             && self.progress.is_idle()
             && !self.progress.is_frozen
@@ -124,43 +123,28 @@ impl StreamReplica {
     }
 
     /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
-    pub(super) fn restore(
-        &mut self,
-        snapshot: &[u8],
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        self.end_catch_up(work, cx);
+    pub(super) fn restore(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
+        self.end_catch_up(cx);
         self.progress.unfinished = None;
-        self.await_snapshot(snapshot, work, cx);
+        self.await_snapshot(snapshot, cx);
     }
 
-    fn await_snapshot(
-        &mut self,
-        snapshot: &[u8],
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    fn await_snapshot(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
                 (self.progress.snapshot, self.progress.followed) = (Some(state), None);
                 if let Some(job @ StoreJob::Snapshot) = &mut self.progress.job {
                     *job = StoreJob::Other;
                 }
-                work.stalled.insert(self.id);
-                self.update_status(work, cx);
+                cx.work.stalled.insert(self.id);
+                self.update_status(cx);
             }
-            Err(error) => self.fail(format!("bad stream snapshot: {error}"), work, cx),
+            Err(error) => self.fail(format!("bad stream snapshot: {error}"), cx),
         }
     }
 
     /// Stops applying entries to a replica: the next ones may build on what is missing.
-    pub(super) fn fail(
-        &mut self,
-        error: String,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         if self.failure.is_none() {
             let text = format!("JetStream stream {} critical write error: {error}", self.label());
             cx.out.log(Level::Error, &text);
@@ -168,22 +152,17 @@ impl StreamReplica {
         }
         self.progress.retries = false;
         cx.groups.step_down(self.id, None, cx.time, cx.out);
-        self.update_status(work, cx);
+        self.update_status(cx);
     }
 
     /// Fails a replica after a store error. If the disk is only full, the replica resumes when space is free.
-    pub(super) fn store_failed(
-        &mut self,
-        error: &StoreError,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        self.fail(error.to_string(), work, cx);
+    pub(super) fn store_failed(&mut self, error: &StoreError, cx: &mut ClusterContext<'_>) {
+        self.fail(error.to_string(), cx);
         self.progress.retries = error.is_passing();
     }
 
     /// Whether [`StreamReplica::resume`] would get further.
-    pub(super) fn can_resume(&self, engine: &Shard) -> bool {
+    pub(in crate::shard::replica) fn can_resume(&self, engine: &Shard) -> bool {
         self.failure.is_none()
             && self.progress.job.is_none()
             && !self.progress.is_frozen
@@ -192,18 +171,18 @@ impl StreamReplica {
     }
 
     /// Goes on with what has stalled the replica.
-    pub(super) fn resume(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
-        self.resume_step(work, cx);
+    pub(in crate::shard::replica) fn resume(&mut self, cx: &mut ClusterContext<'_>) {
+        self.resume_step(cx);
         if self.progress.is_idle() {
             cx.groups.applied(self.id, cx.time, cx.out);
             self.compact_if_long(cx);
-            self.update_status(work, cx);
+            self.update_status(cx);
         } else {
-            work.stalled.insert(self.id);
+            cx.work.stalled.insert(self.id);
         }
     }
 
-    fn resume_step(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    fn resume_step(&mut self, cx: &mut ClusterContext<'_>) {
         let (stream, progress) = (self.stream, &mut self.progress);
         if let Some(state) = progress.snapshot.take() {
             let followed = progress.followed.take().map(Poll::Ready);
@@ -218,26 +197,25 @@ impl StreamReplica {
             let lacks_messages = replica.last_sequence() < state.last;
             cx.with_stream(stream, StreamEntry::end_applying);
             match followed {
-                Ok(()) if lacks_messages => self.start_catch_up(state.last, work, cx),
+                Ok(()) if lacks_messages => self.start_catch_up(state.last, cx),
                 Ok(()) => {}
                 Err(error) => {
                     progress.snapshot = Some(state);
-                    self.store_failed(&error, work, cx);
+                    self.store_failed(&error, cx);
                 }
             }
         } else if progress.catch_up.is_some() {
-            self.store_caught_up(work, cx);
+            self.store_caught_up(cx);
         } else if let Some((record, from)) = progress.unfinished.take() {
-            self.apply(&record, from, work, cx);
+            self.apply(&record, from, cx);
         }
     }
 
     /// Applies a record's entries to a replica, starting at `from`. Returns whether all were applied.
-    pub(super) fn apply(
+    pub(in crate::shard::replica) fn apply(
         &mut self,
         record: &Arc<Record>,
         from: usize,
-        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let stream = self.stream;
@@ -254,10 +232,10 @@ impl StreamReplica {
         };
         let next = (from..).zip(entries).find_map(|(at, entry)| {
             if is_over_after(at - from, cx.out) {
-                work.cut.insert(self.id);
+                cx.work.cut.insert(self.id);
                 return Some(at);
             }
-            match self.apply_entry(entry, role, work, cx) {
+            match self.apply_entry(entry, role, cx) {
                 Step::Done => None,
                 Step::Began => Some(at + 1),
                 Step::Stalled => Some(at),
@@ -268,24 +246,18 @@ impl StreamReplica {
         self.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
         if let Some(next) = next {
             self.progress.unfinished = Some((record.clone(), next));
-            work.stalled.insert(self.id);
+            cx.work.stalled.insert(self.id);
         }
         next.is_none()
     }
 
-    fn apply_entry(
-        &mut self,
-        entry: &Entry,
-        role: Role,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn apply_entry(&mut self, entry: &Entry, role: Role, cx: &mut ClusterContext<'_>) -> Step {
         let now = cx.now;
         let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
         match entry.kind {
             EntryKind::Normal => {}
             EntryKind::Snapshot => {
-                self.await_snapshot(&entry.data, work, cx);
+                self.await_snapshot(&entry.data, cx);
                 return Step::Began;
             }
             _ => {
@@ -329,10 +301,10 @@ impl StreamReplica {
                 }
             }
             // The purge may lend the store to another thread, so earlier entries must be finished first.
-            Ok(StreamOp::Purge(purge)) => return self.begin_purge(purge, work, cx),
-            Ok(StreamOp::Marker(marker)) => return self.apply_marker(marker, work, cx),
+            Ok(StreamOp::Purge(purge)) => return self.begin_purge(purge, cx),
+            Ok(StreamOp::Marker(marker)) => return self.apply_marker(marker, cx),
             Err(error) => {
-                self.fail(error.to_string(), work, cx);
+                self.fail(error.to_string(), cx);
                 return Step::Stalled;
             }
         };
@@ -340,45 +312,30 @@ impl StreamReplica {
             // The next message must find the stream as the roll-up leaves it, wherever this replica's turn ends.
             Ok(()) if cx.engine.stream(self.stream).is_some_and(Stream::has_rollup) => Step::Began,
             Ok(()) => Step::Done,
-            Err(why) => self.not_applied(why, work, cx),
+            Err(why) => self.not_applied(why, cx),
         }
     }
 
-    fn not_applied(
-        &mut self,
-        why: NotApplied,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn not_applied(&mut self, why: NotApplied, cx: &mut ClusterContext<'_>) -> Step {
         match why {
-            NotApplied::Missing(last) => self.start_catch_up(last, work, cx),
-            NotApplied::Failed(error) => self.store_failed(&error, work, cx),
-            NotApplied::Limits(limits) => self.enforce_limits(limits, work, cx),
+            NotApplied::Missing(last) => self.start_catch_up(last, cx),
+            NotApplied::Failed(error) => self.store_failed(&error, cx),
+            NotApplied::Limits(limits) => self.enforce_limits(limits, cx),
             NotApplied::Busy => {}
         }
         Step::Stalled
     }
 
     /// Starts to give a replica's store other limits.
-    pub(super) fn enforce_limits(
-        &mut self,
-        limits: Limits,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn enforce_limits(&mut self, limits: Limits, cx: &mut ClusterContext<'_>) {
         if let Err(error) =
             cx.with_stream(self.stream, |it, cx| it.enforce_limits(limits, cx)).unwrap_or(Ok(()))
         {
-            self.store_failed(&error, work, cx);
+            self.store_failed(&error, cx);
         }
     }
 
-    fn apply_marker(
-        &mut self,
-        marker: Marker,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn apply_marker(&mut self, marker: Marker, cx: &mut ClusterContext<'_>) -> Step {
         cx.with_stream(self.stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(self.stream) {
             return Step::Stalled;
@@ -389,17 +346,17 @@ impl StreamReplica {
             Marker::Limits { limits, first } => {
                 // Like a purge, lower limits must see the store as it was at this entry.
                 if let Err(why) = replica.begin_purge(cx.now) {
-                    return self.not_applied(why, work, cx);
+                    return self.not_applied(why, cx);
                 }
                 if replica.limits_in_force() != limits {
-                    return self.not_applied(NotApplied::Limits(limits), work, cx);
+                    return self.not_applied(NotApplied::Limits(limits), cx);
                 }
                 replica.limits_applied();
                 let last = first.saturating_sub(1).min(replica.last_sequence().get());
                 if last < replica.state().first_seq.get().max(1) {
                     return Step::Done;
                 }
-                self.begin_purge(Purge { last, ..Purge::default() }, work, cx)
+                self.begin_purge(Purge { last, ..Purge::default() }, cx)
             }
             Marker::Digest { id: part, from, since } => {
                 // Replay, catch-up and repair leave out messages that later entries remove.
@@ -417,18 +374,13 @@ impl StreamReplica {
                 Step::Began
             }
             Marker::Compare { id: part, hash } => {
-                self.compare_digest(part, hash, work, cx);
+                self.compare_digest(part, hash, cx);
                 Step::Done
             }
         }
     }
 
-    fn begin_purge(
-        &mut self,
-        purge: Purge,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn begin_purge(&mut self, purge: Purge, cx: &mut ClusterContext<'_>) -> Step {
         cx.with_stream(self.stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(self.stream) {
             return Step::Stalled;
@@ -442,9 +394,10 @@ impl StreamReplica {
         let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
         match cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)) {
             Some(Poll::Ready(Ok(purged))) => {
-                self.reply(StreamCall::Purge, &purge.requested, purged, cx)
+                cx.with_stream(self.stream, StreamEntry::end_applying);
+                self.reply(StreamCall::Purge, &purge.requested, purged, cx);
             }
-            Some(Poll::Ready(Err(why))) => return self.not_applied(why, work, cx),
+            Some(Poll::Ready(Err(why))) => return self.not_applied(why, cx),
             Some(Poll::Pending) | None => {
                 self.progress.job = Some(StoreJob::Removal(StreamCall::Purge, purge.requested))
             }
@@ -452,29 +405,28 @@ impl StreamReplica {
         Step::Began
     }
 
-    /// Replies to the purge or deletion that a job has ended. One that failed is applied again.
-    pub(super) fn end_removal(
+    /// Takes the result of a job on the store. A purge or deletion that has failed is applied again.
+    pub(in crate::shard::replica) fn end_job(
         &mut self,
-        removed: Removed,
-        work: &mut Worklists,
+        event: ShardEvent,
         cx: &mut ClusterContext<'_>,
     ) {
-        let Some(StoreJob::Removal(call, requested)) = self.progress.job.take() else { return };
-        match removed {
-            Ok(removed) => self.reply(call, &requested, removed, cx),
-            Err(why) => {
+        match (self.progress.job.take(), event) {
+            (Some(StoreJob::Removal(call, requested)), ShardEvent::Removed(_, Ok(removed))) => {
+                self.reply(call, &requested, removed, cx)
+            }
+            (Some(StoreJob::Removal(..)), ShardEvent::Removed(_, Err(why))) => {
                 if let Some((_, next)) = &mut self.progress.unfinished {
                     *next = next.saturating_sub(1);
                 }
-                self.not_applied(why, work, cx);
+                self.not_applied(why, cx);
             }
+            (Some(StoreJob::Snapshot), ShardEvent::Followed(_, followed)) => {
+                self.progress.followed = Some(followed)
+            }
+            (_, ShardEvent::Repaired(_, restored)) => self.end_repair_job(restored, cx),
+            _ => {}
         }
-    }
-
-    /// Takes the outcome of the job that has followed a snapshot.
-    pub(super) fn end_following(&mut self, followed: StoreResult<()>) {
-        let is_latest = matches!(self.progress.job.take(), Some(StoreJob::Snapshot));
-        self.progress.followed = is_latest.then_some(followed);
     }
 
     /// Has the leader reply to the client that asked for a purge or a deletion, if there is one.

@@ -2,10 +2,10 @@
 //!
 //! A large range takes several turns, and messages for the stream wait until it is done.
 
+use super::store_jobs::Cost;
 use crate::config::RetentionPolicy;
 use crate::consumer::Acknowledged;
 use crate::consumer::index::filters as filters_of;
-use crate::shard::scheduler::store_jobs::Cost;
 use crate::shard::{ConsumerSet, Level, ShardContext, StreamEntry};
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
