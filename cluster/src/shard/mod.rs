@@ -66,8 +66,8 @@ use monitor::usage::Usage;
 pub use replica::compaction::Compaction;
 use replica::disk_reserve::{DiskReserve, FULL_SUBJECT};
 use replica::publish_credit::{self, OwedCredit};
-pub use replica::repair::RepairCounts;
 pub use replica::scrub::Scrub;
+pub use replica::streams::repair::RepairCounts;
 pub use settings::Settings;
 use std::sync::Arc;
 pub use store_dir::recover_store;
@@ -292,14 +292,18 @@ impl ServerShard {
 
     /// Counters of repairs and the scrub; `None` on a single server.
     pub fn repair_counts(&self) -> Option<RepairCounts> {
-        self.cluster.as_ref().map(|cluster| cluster.state.assets.replicas().repair_counts())
+        self.cluster.as_ref().map(|cluster| cluster.services.work.repair_counts())
     }
 
     /// As [`Shard::debug_check`], with the invariants of the shard's replicas.
     pub fn debug_check(&self) {
         self.engine.debug_check_with(|| {
             if let Some(cluster) = &self.cluster {
-                cluster.state.assets.replicas().check_invariants(&self.engine);
+                cluster
+                    .state
+                    .assets
+                    .replicas()
+                    .check_invariants(&cluster.services.work, &self.engine);
             }
         });
     }
@@ -440,7 +444,7 @@ impl ClusterState {
             subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
             subjects.extend([
                 replica::pull_requests::subject(cx.own),
-                replica::repair::subject(cx.own),
+                replica::streams::repair::subject(cx.own),
             ]);
         }
         // A client never receives its own messages, yet this server answers its own clients: use a separate client id.
@@ -558,7 +562,6 @@ impl ClusterState {
 
     /// Resumes the stalled replicas that are ready.
     fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
-        self.assets.replicas_mut().end_purges(cx);
         // With a backlog of entries that each lend its store to a task, a replica's store would otherwise never be
         // free for the changes of its assignment.
         if self.assets.replicas().delays_changes(cx) {
@@ -592,6 +595,9 @@ impl ClusterState {
                         replica.end_snapshot(is_synced, cx);
                     }
                 }
+                ShardEvent::Removed(id, _)
+                | ShardEvent::Followed(id, _)
+                | ShardEvent::Repaired(id, _) => replicas.end_store_job(id, event, cx),
                 ShardEvent::Scrubbed(scrubbed) => replicas.scrubbed(scrubbed),
                 ShardEvent::NotLed(id, error) => {
                     if let Some(replica) =
@@ -604,6 +610,9 @@ impl ClusterState {
                     self.assets.migrations_mut().end_preparing(id, is_saved, cx.time);
                 }
                 ShardEvent::Ready(key) => self.hosting.retry_stream(&key.account, &key.name, cx),
+                ShardEvent::Failed(key, consumer, error) => {
+                    self.hosting.job_failed(&key, consumer.as_deref(), error, cx)
+                }
             }
         }
     }
@@ -633,7 +642,7 @@ impl ClusterState {
             services.groups.deadline(),
             self.assets.migrations().deadline(),
             self.router.deadline(),
-            (!services.shards.is_meta_shard()).then(|| self.assets.replicas().deadline()),
+            (!services.shards.is_meta_shard()).then(|| services.work.deadline()),
             self.inactive_consumers.deadline(),
         ];
         let steady = steady.into_iter().flatten().fold(self.timers.deadline(waits), Time::min);

@@ -28,14 +28,13 @@ mod catalog;
 mod commit;
 mod consumer_set;
 mod context;
-mod effects;
 mod entry;
 mod exchange;
 mod host;
 mod ids;
 mod monitor;
+mod outbox;
 mod recovery;
-mod replica;
 mod scheduler;
 mod settings;
 mod timers;
@@ -48,14 +47,15 @@ mod tests;
 pub use crate::util::parallel::ParallelFor;
 pub use accounts::account::{AccountSpec, Accounts};
 pub use accounts::usage::Tiers;
+pub use api::announce::{Announcement, ReplyTo};
 pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
-pub use assets::assignments::{Announcement, ReplyTo};
-pub use assets::delete::Closing;
 pub use catalog::validate::{CatalogView, Planned, PlannedConsumer};
 pub use consumer_set::{ConsumerEntry, ConsumerSet};
 pub use context::ShardContext;
 pub use entry::StreamEntry;
+pub use entry::closing::Closing;
+pub use entry::consumer_replica::DecodedState;
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
 pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Target};
 pub use ids::{
@@ -65,10 +65,9 @@ pub use monitor::{
     AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StoredStreams,
     StreamDetail, Totals, Unhealthy,
 };
+pub use outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use recovery::files::Files;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
-pub use replica::consumer::DecodedState;
-pub use replica::outbox::{ClusterOutbox, ShardEvent};
 pub use scheduler::job::Job;
 pub use settings::{Commit, Keys, Settings};
 pub use tracing::Trace;
@@ -376,7 +375,7 @@ impl Shard {
             assert!(is_assigned, "'{account} > {name}' has no assignment");
         }
         self.streams.check_invariants();
-        let busy = self.streams.values().filter(|entry| entry.store_queue.is_some()).count();
+        let busy = self.streams.values().filter(|entry| entry.queue.is_open()).count();
         assert_eq!(self.backlog.queue_count(), busy as u64, "streams whose messages have to wait");
         let held: usize = self.streams.values().map(|entry| entry.held).sum();
         assert_eq!(self.replies.publish_acks(), held, "pending acknowledgements");

@@ -6,19 +6,18 @@
 //!
 //! Invariant: entries are applied in order, each after the one before it has ended.
 
-use super::Worklists;
+use super::StreamReplica;
 use super::catchup::CatchUp;
-use super::digests::ReplicaDigest;
-use super::streams::StreamReplica;
 use crate::entries::stream::{ClientRequest, Marker, Purge, PurgeRequest, StreamOp};
 use crate::raft::types::{Entry, EntryKind, Index, Record};
 use crate::raft::{State, Time};
 use crate::shard::api::request::audit_logged;
+use crate::shard::replica::digests::ReplicaDigest;
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::api::responses::{Purged, Response, Success};
 use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{Level, Shard, StreamEntry, StreamId};
+use jetstream::shard::{Level, Shard, ShardEvent, StreamEntry, StreamId};
 use jetstream::store;
 use jetstream::store::deletes::ReplicatedState;
 use jetstream::store::error::{StoreError, StoreResult};
@@ -26,8 +25,8 @@ use jetstream::store::filter::SubjectFilter;
 use jetstream::store::limits::Limits;
 use jetstream::stream::{NotApplied, ReplicatedMessage, Stream};
 use jetstream::types::StreamSequence;
-use serde::Serialize;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 /// A new leader acknowledges messages of its predecessor up to this age: older ones have no publisher waiting.
@@ -35,7 +34,7 @@ const REPLY_WITHIN: Duration = Duration::from_secs(10);
 
 /// A stream replica's progress in applying its log.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(super) struct Progress {
     /// The group's log is open.
     pub is_open: bool,
     /// The log's last entry when it was opened. Publishers of entries up to it are already answered, or have given up.
@@ -51,8 +50,10 @@ pub(crate) struct Progress {
     pub snapshot: Option<ReplicatedState>,
     /// A record that is not fully applied, and its next entry.
     pub unfinished: Option<(Arc<Record>, usize)>,
-    /// The request for the running purge.
-    purge: Option<ClientRequest>,
+    /// The job whose event the next entry waits for.
+    pub job: Option<StoreJob>,
+    /// The outcome of the job for `snapshot`, until the replica resumes.
+    followed: Option<StoreResult<()>>,
     pub catch_up: Option<CatchUp>,
     /// The end of the last catch-up. No log here has the messages up to it, so only a sync of the store keeps them.
     pub fetched: StreamSequence,
@@ -80,6 +81,16 @@ impl Progress {
     }
 }
 
+/// What a job does to a replica's store.
+pub(super) enum StoreJob {
+    /// A purge or a deletion, with its request.
+    Removal(StreamCall, ClientRequest),
+    /// It follows [`Progress::snapshot`].
+    Snapshot,
+    /// It repairs, or follows a snapshot that a newer one has replaced.
+    Other,
+}
+
 /// The outcome of applying one entry.
 enum Step {
     Done,
@@ -104,7 +115,7 @@ pub(super) fn awaits_blocks(
 
 impl StreamReplica {
     /// Whether the next record can be applied.
-    pub(super) fn can_apply(&self, engine: &Shard) -> bool {
+    pub(in crate::shard::replica) fn can_apply(&self, engine: &Shard) -> bool {
         self.failure.is_none()
             && self.progress.is_idle()
             && !self.progress.is_frozen
@@ -112,40 +123,28 @@ impl StreamReplica {
     }
 
     /// Queues a snapshot for a replica to install, and drops its unfinished record and catch-up.
-    pub(super) fn restore(
-        &mut self,
-        snapshot: &[u8],
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        self.end_catch_up(work, cx);
+    pub(super) fn restore(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
+        self.end_catch_up(cx);
         self.progress.unfinished = None;
-        self.await_snapshot(snapshot, work, cx);
+        self.await_snapshot(snapshot, cx);
     }
 
-    fn await_snapshot(
-        &mut self,
-        snapshot: &[u8],
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    fn await_snapshot(&mut self, snapshot: &[u8], cx: &mut ClusterContext<'_>) {
         match ReplicatedState::decode(snapshot) {
             Ok(state) => {
-                self.progress.snapshot = Some(state);
-                work.stalled.insert(self.id);
-                self.update_status(work, cx);
+                (self.progress.snapshot, self.progress.followed) = (Some(state), None);
+                if let Some(job @ StoreJob::Snapshot) = &mut self.progress.job {
+                    *job = StoreJob::Other;
+                }
+                cx.work.stalled.insert(self.id);
+                self.update_status(cx);
             }
-            Err(error) => self.fail(format!("bad stream snapshot: {error}"), work, cx),
+            Err(error) => self.fail(format!("bad stream snapshot: {error}"), cx),
         }
     }
 
     /// Stops applying entries to a replica: the next ones may build on what is missing.
-    pub(super) fn fail(
-        &mut self,
-        error: String,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         if self.failure.is_none() {
             let text = format!("JetStream stream {} critical write error: {error}", self.label());
             cx.out.log(Level::Error, &text);
@@ -153,75 +152,70 @@ impl StreamReplica {
         }
         self.progress.retries = false;
         cx.groups.step_down(self.id, None, cx.time, cx.out);
-        self.update_status(work, cx);
+        self.update_status(cx);
     }
 
     /// Fails a replica after a store error. If the disk is only full, the replica resumes when space is free.
-    pub(super) fn store_failed(
-        &mut self,
-        error: &StoreError,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
-        self.fail(error.to_string(), work, cx);
+    pub(super) fn store_failed(&mut self, error: &StoreError, cx: &mut ClusterContext<'_>) {
+        self.fail(error.to_string(), cx);
         self.progress.retries = error.is_passing();
     }
 
     /// Whether [`StreamReplica::resume`] would get further.
-    pub(super) fn can_resume(&self, engine: &Shard) -> bool {
+    pub(in crate::shard::replica) fn can_resume(&self, engine: &Shard) -> bool {
         self.failure.is_none()
-            && self.progress.purge.is_none()
+            && self.progress.job.is_none()
             && !self.progress.is_frozen
             && self.progress.catch_up.as_ref().is_none_or(CatchUp::has_messages)
             && engine.can_apply(self.stream)
     }
 
     /// Goes on with what has stalled the replica.
-    pub(super) fn resume(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
-        self.resume_step(work, cx);
+    pub(in crate::shard::replica) fn resume(&mut self, cx: &mut ClusterContext<'_>) {
+        self.resume_step(cx);
         if self.progress.is_idle() {
             cx.groups.applied(self.id, cx.time, cx.out);
             self.compact_if_long(cx);
-            self.update_status(work, cx);
+            self.update_status(cx);
         } else {
-            work.stalled.insert(self.id);
+            cx.work.stalled.insert(self.id);
         }
     }
 
-    fn resume_step(&mut self, work: &mut Worklists, cx: &mut ClusterContext<'_>) {
+    fn resume_step(&mut self, cx: &mut ClusterContext<'_>) {
         let (stream, progress) = (self.stream, &mut self.progress);
         if let Some(state) = progress.snapshot.take() {
-            let Some(followed) = cx
-                .with_stream(stream, |it, cx| it.follow_snapshot(&state, cx))
-                .unwrap_or(Some(Err(StoreError::Closed)))
+            let followed = progress.followed.take().map(Poll::Ready);
+            let followed = followed
+                .or_else(|| cx.with_stream(stream, |it, cx| it.follow_snapshot(&state, cx)));
+            let Poll::Ready(followed) = followed.unwrap_or(Poll::Ready(Err(StoreError::Closed)))
             else {
-                progress.snapshot = Some(state);
+                (progress.snapshot, progress.job) = (Some(state), Some(StoreJob::Snapshot));
                 return;
             };
             let Some(replica) = cx.engine.replica(stream) else { return };
             let lacks_messages = replica.last_sequence() < state.last;
             cx.with_stream(stream, StreamEntry::end_applying);
             match followed {
-                Ok(()) if lacks_messages => self.start_catch_up(state.last, work, cx),
+                Ok(()) if lacks_messages => self.start_catch_up(state.last, cx),
                 Ok(()) => {}
                 Err(error) => {
                     progress.snapshot = Some(state);
-                    self.store_failed(&error, work, cx);
+                    self.store_failed(&error, cx);
                 }
             }
         } else if progress.catch_up.is_some() {
-            self.store_caught_up(work, cx);
+            self.store_caught_up(cx);
         } else if let Some((record, from)) = progress.unfinished.take() {
-            self.apply(&record, from, work, cx);
+            self.apply(&record, from, cx);
         }
     }
 
     /// Applies a record's entries to a replica, starting at `from`. Returns whether all were applied.
-    pub(super) fn apply(
+    pub(in crate::shard::replica) fn apply(
         &mut self,
         record: &Arc<Record>,
         from: usize,
-        work: &mut Worklists,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
         let stream = self.stream;
@@ -238,10 +232,10 @@ impl StreamReplica {
         };
         let next = (from..).zip(entries).find_map(|(at, entry)| {
             if is_over_after(at - from, cx.out) {
-                work.cut.insert(self.id);
+                cx.work.cut.insert(self.id);
                 return Some(at);
             }
-            match self.apply_entry(entry, role, work, cx) {
+            match self.apply_entry(entry, role, cx) {
                 Step::Done => None,
                 Step::Began => Some(at + 1),
                 Step::Stalled => Some(at),
@@ -252,24 +246,18 @@ impl StreamReplica {
         self.progress.bytes += applied.map(|entry| entry.data.len()).sum::<usize>();
         if let Some(next) = next {
             self.progress.unfinished = Some((record.clone(), next));
-            work.stalled.insert(self.id);
+            cx.work.stalled.insert(self.id);
         }
         next.is_none()
     }
 
-    fn apply_entry(
-        &mut self,
-        entry: &Entry,
-        role: Role,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn apply_entry(&mut self, entry: &Entry, role: Role, cx: &mut ClusterContext<'_>) -> Step {
         let now = cx.now;
         let Some(replica) = cx.engine.replica(self.stream) else { return Step::Done };
         match entry.kind {
             EntryKind::Normal => {}
             EntryKind::Snapshot => {
-                self.await_snapshot(&entry.data, work, cx);
+                self.await_snapshot(&entry.data, cx);
                 return Step::Began;
             }
             _ => {
@@ -299,23 +287,24 @@ impl StreamReplica {
             Ok(StreamOp::Gap { first, count }) => replica.apply_gap(first, count, now),
             Ok(StreamOp::Delete(delete)) => {
                 let (sequence, erase) = (StreamSequence::new(delete.sequence), !delete.no_erase);
-                let removed = cx
-                    .with_stream(self.stream, |it, cx| it.remove_committed(sequence, erase, cx))
-                    .unwrap_or_else(|| Ok(Some(Err(ErrorKind::StreamNotFound.into()))));
-                // A task has the store, and the entry finds its result when it is applied again.
-                let Some(removed) = removed.transpose() else { return Step::Stalled };
-                removed.map(|removed| {
-                    let response = removed.map(|()| Success { success: true });
-                    if role == Role::Leader {
-                        reply_to_client(&delete.requested, StreamCall::MessageDelete, response, cx);
+                let removed =
+                    cx.with_stream(self.stream, |it, cx| it.remove_committed(sequence, erase, cx));
+                let call = StreamCall::MessageDelete;
+                match removed.unwrap_or(Poll::Ready(Ok(Err(ErrorKind::StreamNotFound.into())))) {
+                    Poll::Ready(removed) => {
+                        removed.map(|it| self.reply(call, &delete.requested, it, cx))
                     }
-                })
+                    Poll::Pending => {
+                        self.progress.job = Some(StoreJob::Removal(call, delete.requested));
+                        return Step::Began;
+                    }
+                }
             }
             // The purge may lend the store to another thread, so earlier entries must be finished first.
-            Ok(StreamOp::Purge(purge)) => return self.begin_purge(purge, work, cx),
-            Ok(StreamOp::Marker(marker)) => return self.apply_marker(marker, work, cx),
+            Ok(StreamOp::Purge(purge)) => return self.begin_purge(purge, cx),
+            Ok(StreamOp::Marker(marker)) => return self.apply_marker(marker, cx),
             Err(error) => {
-                self.fail(error.to_string(), work, cx);
+                self.fail(error.to_string(), cx);
                 return Step::Stalled;
             }
         };
@@ -323,45 +312,30 @@ impl StreamReplica {
             // The next message must find the stream as the roll-up leaves it, wherever this replica's turn ends.
             Ok(()) if cx.engine.stream(self.stream).is_some_and(Stream::has_rollup) => Step::Began,
             Ok(()) => Step::Done,
-            Err(why) => self.not_applied(why, work, cx),
+            Err(why) => self.not_applied(why, cx),
         }
     }
 
-    fn not_applied(
-        &mut self,
-        why: NotApplied,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn not_applied(&mut self, why: NotApplied, cx: &mut ClusterContext<'_>) -> Step {
         match why {
-            NotApplied::Missing(last) => self.start_catch_up(last, work, cx),
-            NotApplied::Failed(error) => self.store_failed(&error, work, cx),
-            NotApplied::Limits(limits) => self.enforce_limits(limits, work, cx),
+            NotApplied::Missing(last) => self.start_catch_up(last, cx),
+            NotApplied::Failed(error) => self.store_failed(&error, cx),
+            NotApplied::Limits(limits) => self.enforce_limits(limits, cx),
             NotApplied::Busy => {}
         }
         Step::Stalled
     }
 
     /// Starts to give a replica's store other limits.
-    pub(super) fn enforce_limits(
-        &mut self,
-        limits: Limits,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) {
+    pub(super) fn enforce_limits(&mut self, limits: Limits, cx: &mut ClusterContext<'_>) {
         if let Err(error) =
             cx.with_stream(self.stream, |it, cx| it.enforce_limits(limits, cx)).unwrap_or(Ok(()))
         {
-            self.store_failed(&error, work, cx);
+            self.store_failed(&error, cx);
         }
     }
 
-    fn apply_marker(
-        &mut self,
-        marker: Marker,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn apply_marker(&mut self, marker: Marker, cx: &mut ClusterContext<'_>) -> Step {
         cx.with_stream(self.stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(self.stream) {
             return Step::Stalled;
@@ -372,17 +346,17 @@ impl StreamReplica {
             Marker::Limits { limits, first } => {
                 // Like a purge, lower limits must see the store as it was at this entry.
                 if let Err(why) = replica.begin_purge(cx.now) {
-                    return self.not_applied(why, work, cx);
+                    return self.not_applied(why, cx);
                 }
                 if replica.limits_in_force() != limits {
-                    return self.not_applied(NotApplied::Limits(limits), work, cx);
+                    return self.not_applied(NotApplied::Limits(limits), cx);
                 }
                 replica.limits_applied();
                 let last = first.saturating_sub(1).min(replica.last_sequence().get());
                 if last < replica.state().first_seq.get().max(1) {
                     return Step::Done;
                 }
-                self.begin_purge(Purge { last, ..Purge::default() }, work, cx)
+                self.begin_purge(Purge { last, ..Purge::default() }, cx)
             }
             Marker::Digest { id: part, from, since } => {
                 // Replay, catch-up and repair leave out messages that later entries remove.
@@ -392,22 +366,21 @@ impl StreamReplica {
                     return Step::Done;
                 }
                 let read = self.progress.digest.begin(part, from, since, cx.now);
-                cx.with_stream(self.stream, |it, cx| it.read_in_task(read, cx));
+                let read = move |store: &mut dyn store::Store| {
+                    read(store);
+                    None
+                };
+                cx.with_stream(self.stream, |it, cx| it.spawn_job(read, cx));
                 Step::Began
             }
             Marker::Compare { id: part, hash } => {
-                self.compare_digest(part, hash, work, cx);
+                self.compare_digest(part, hash, cx);
                 Step::Done
             }
         }
     }
 
-    fn begin_purge(
-        &mut self,
-        purge: Purge,
-        work: &mut Worklists,
-        cx: &mut ClusterContext<'_>,
-    ) -> Step {
+    fn begin_purge(&mut self, purge: Purge, cx: &mut ClusterContext<'_>) -> Step {
         cx.with_stream(self.stream, StreamEntry::end_applying);
         if !cx.engine.can_apply(self.stream) {
             return Step::Stalled;
@@ -419,35 +392,64 @@ impl StreamReplica {
         let filter =
             if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
         let request = store::PurgeRequest { filter, below: StreamSequence::new(below), keep };
-        if let Err(why) =
-            cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)).unwrap_or(Ok(()))
-        {
-            return self.not_applied(why, work, cx);
+        match cx.with_stream(self.stream, |it, cx| it.purge_committed(request, cx)) {
+            Some(Poll::Ready(Ok(purged))) => {
+                cx.with_stream(self.stream, StreamEntry::end_applying);
+                self.reply(StreamCall::Purge, &purge.requested, purged, cx);
+            }
+            Some(Poll::Ready(Err(why))) => return self.not_applied(why, cx),
+            Some(Poll::Pending) | None => {
+                self.progress.job = Some(StoreJob::Removal(StreamCall::Purge, purge.requested))
+            }
         }
-        self.progress.purge = Some(purge.requested);
         Step::Began
     }
 
-    /// Answers a purge that has ended. One that failed is applied again.
-    pub(super) fn end_purge(
+    /// Takes the result of a job on the store. A purge or deletion that has failed is applied again.
+    pub(in crate::shard::replica) fn end_job(
         &mut self,
-        purged: StoreResult<u64>,
-        work: &mut Worklists,
+        event: ShardEvent,
         cx: &mut ClusterContext<'_>,
     ) {
-        let requested = self.progress.purge.take().filter(|_| self.leads.is_some());
-        match purged {
-            Ok(purged) => {
-                let response = Ok(Purged { success: true, purged });
-                reply_to_client(&requested.unwrap_or_default(), StreamCall::Purge, response, cx);
+        match (self.progress.job.take(), event) {
+            (Some(StoreJob::Removal(call, requested)), ShardEvent::Removed(_, Ok(removed))) => {
+                self.reply(call, &requested, removed, cx)
             }
-            Err(error) => {
+            (Some(StoreJob::Removal(..)), ShardEvent::Removed(_, Err(why))) => {
                 if let Some((_, next)) = &mut self.progress.unfinished {
                     *next = next.saturating_sub(1);
                 }
-                self.store_failed(&error, work, cx);
+                self.not_applied(why, cx);
             }
+            (Some(StoreJob::Snapshot), ShardEvent::Followed(_, followed)) => {
+                self.progress.followed = Some(followed)
+            }
+            (_, ShardEvent::Repaired(_, restored)) => self.end_repair_job(restored, cx),
+            _ => {}
         }
+    }
+
+    /// Has the leader reply to the client that asked for a purge or a deletion, if there is one.
+    fn reply(
+        &self,
+        call: StreamCall,
+        requested: &ClientRequest,
+        removed: Result<u64, ApiError>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if !self.leads() || requested.reply.is_empty() {
+            return;
+        }
+        let kind = Call::Stream { stream: "", call }.response_type();
+        let (success, error) = (removed.is_ok(), removed.clone().err());
+        let json = match (call, removed) {
+            (StreamCall::Purge, Ok(purged)) => {
+                Response { kind, error, body: Purged { success, purged } }.to_json()
+            }
+            _ => Response { kind, error, body: Success { success } }.to_json(),
+        };
+        audit_logged(&requested.client, &requested.subject, &json, !success, cx);
+        cx.send_response(requested.reply.as_bytes(), &json);
     }
 }
 
@@ -459,25 +461,4 @@ enum Role {
     /// A newly elected leader that commits the former leader's last entries, or that former leader.
     Successor,
     Follower,
-}
-
-/// Answers the client that asked for a purge or a deletion, if there is one.
-fn reply_to_client<T: Serialize + Default>(
-    requested: &ClientRequest,
-    call: StreamCall,
-    outcome: Result<T, ApiError>,
-    cx: &mut ClusterContext<'_>,
-) {
-    if requested.reply.is_empty() {
-        return;
-    }
-    let (body, error) = match outcome {
-        Ok(body) => (body, None),
-        Err(error) => (T::default(), Some(error)),
-    };
-    let kind = Call::Stream { stream: "", call }.response_type();
-    let is_error = error.is_some();
-    let json = Response { kind, error, body }.to_json();
-    audit_logged(&requested.client, &requested.subject, &json, is_error, cx);
-    cx.send_response(requested.reply.as_bytes(), &json);
 }

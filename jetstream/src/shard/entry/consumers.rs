@@ -1,0 +1,386 @@
+//! Creating, updating and deleting the consumers of a stream.
+
+use super::effects::Listeners;
+use crate::api::error::{ApiError, ErrorKind};
+use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
+use crate::config::{ConsumerConfig, RetentionPolicy};
+use crate::consumer::config::admission;
+use crate::consumer::store::ConsumerStore;
+use crate::consumer::store::state::ConsumerState;
+use crate::consumer::{Consumer, Counted, Turn};
+use crate::disk::remove_dir_if_exists;
+use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
+use crate::shard::assets::offline::StoredConsumer;
+use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
+use crate::shard::recovery::files::Opened;
+use crate::shard::recovery::paths;
+use crate::shard::scheduler::store_queue::Phase;
+use crate::shard::timers::Asset;
+use crate::shard::{
+    ConsumerEntry, ConsumerId, Delivery, Handover, Host, Level, ShardContext, ShardEvent,
+    StreamEntry, Watcher,
+};
+use crate::store::Store;
+use crate::store::error::{StoreError, StoreResult};
+use crate::types::StreamSequence;
+use crate::util::time::DateTime;
+use crate::util::work_counter;
+use std::task::Poll;
+
+/// The cost of adding or removing a consumer with its subscriptions, in subject comparisons.
+const STEPS_OF_A_CONSUMER: usize = 2_000;
+
+/// Logs why a consumer was not created, and returns the error for its client.
+pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) -> ApiError {
+    out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
+    ErrorKind::ConsumerCreate.with("error creating store for consumer")
+}
+
+/// What a valid request for a consumer comes to, with its complete configuration.
+pub(crate) enum ConsumerPlan {
+    Create(ConsumerConfig),
+    Update(ConsumerId, ConsumerConfig),
+}
+
+impl StreamEntry {
+    /// Completes a client's request for a consumer, and checks it against the stream and its limits.
+    pub(crate) fn plan_requested_consumer(
+        &mut self,
+        requested: &CreateConsumerRequest,
+        cx: &mut ShardContext<'_>,
+    ) -> Result<ConsumerPlan, ApiError> {
+        let name = admission::generated_name(cx.random.next());
+        let (stream, mut config) = (self.stream.config(), requested.config.clone());
+        let limits = cx.accounts.consumer_limits(&self.account, stream.num_replicas);
+        let known = self.consumers.id_of(config.given_name());
+        let known = known.filter(|_| !config.given_name().is_empty());
+        let current = known.and_then(|id| self.consumers.get(id));
+        let current = current.map(|current| current.consumer.config());
+        complete_consumer(&mut config, current, stream, &limits, &name, requested.pedantic)?;
+        if let Some(id) = known {
+            return Ok(ConsumerPlan::Update(id, config));
+        }
+        if requested.action == ConsumerAction::Update {
+            return Err(ErrorKind::ConsumerDoesNotExist.into());
+        }
+        admission::check_new(&config, stream, &limits, self.consumers.configs())?;
+        Ok(ConsumerPlan::Create(config))
+    }
+
+    pub(crate) fn update_consumer(
+        &mut self,
+        id: ConsumerId,
+        mut config: ConsumerConfig,
+        action: ConsumerAction,
+        counted: Option<Counted>,
+        cx: &mut ShardContext<'_>,
+    ) -> Result<(), ApiError> {
+        let Some(entry) = self.consumers.get(id) else {
+            return Err(ErrorKind::ConsumerDoesNotExist.into());
+        };
+        let old = entry.consumer.config().clone();
+        if is_wanted_as_it_is(&mut config, &old, action)? && action == ConsumerAction::Create {
+            return Ok(());
+        }
+        if self.stream.config().retention == RetentionPolicy::WorkQueue {
+            admission::check_partition(&config, self.consumers.configs())?;
+        }
+        self.change_consumer(id, cx, |consumer, turn| {
+            consumer.with_count(counted, |it| it.update_config(turn, config))
+        })
+    }
+
+    /// Has `change` give a consumer a new configuration. Then updates the filter index, the stream's
+    /// interest and the delivery watch.
+    fn change_consumer(
+        &mut self,
+        id: ConsumerId,
+        cx: &mut ShardContext<'_>,
+        change: impl FnOnce(&mut Consumer, &mut Turn<'_>) -> Result<(), ApiError>,
+    ) -> Result<(), ApiError> {
+        let changed = self.with_consumer(id, cx, |entry, turn| {
+            let old = entry.consumer.config().clone();
+            change(&mut entry.consumer, turn).map(|()| old)
+        });
+        let old = changed.ok_or(ErrorKind::ConsumerDoesNotExist)??;
+        self.consumers.reindex(id, &old);
+        let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return Ok(()) };
+        let config = consumer.config();
+        self.consumers.record_interest(&old, &mut self.stream);
+        self.consumers.record_interest(config, &mut self.stream);
+        if consumer.is_asleep() {
+            // A follower does not request this itself, and this server may lead the stream.
+            if !old.filters().eq(config.filters()) {
+                self.release_from(StreamSequence::ZERO, cx);
+            }
+        } else if old.deliver_subject != config.deliver_subject
+            || old.deliver_group != config.deliver_group
+        {
+            self.watch_delivery(id, cx);
+        }
+        Ok(())
+    }
+
+    /// Creates a consumer that a cluster has assigned, opens the one stored by an earlier run, or
+    /// updates the running one. A replica stays idle until the cluster drives it. A consumer that has
+    /// no state on this server yet starts with `initial`. [`StreamEntry::convert_consumer`] must follow
+    /// unless the consumer stays in its group.
+    ///
+    /// A job creates a consumer that must search a large stream. [`ShardEvent::Ready`] or
+    /// [`ShardEvent::Failed`] then follows, and the assignment must be carried out again.
+    ///
+    /// # Errors
+    /// When its files cannot be created or read, or the update is not allowed.
+    pub fn host_consumer(
+        &mut self,
+        name: &str,
+        config: ConsumerConfig,
+        created: DateTime,
+        is_replica: bool,
+        initial: Option<ConsumerState>,
+        cx: &mut ShardContext<'_>,
+    ) -> Poll<Result<ConsumerId, ApiError>> {
+        if let Some(id) = self.consumers.id_of(name) {
+            if let Some(entry) = self.consumers.get_mut(id)
+                && entry.handover == Handover::Created
+            {
+                entry.handover = Handover::None;
+                self.pump_consumer(id, cx);
+            }
+            if self.consumers.get(id).is_some_and(|entry| *entry.consumer.config() != config) {
+                self.change_consumer(id, cx, |it, turn| it.follow_config(turn, config))?;
+                self.store_replica_config(id, cx);
+            }
+            return Poll::Ready(Ok(id));
+        }
+        // A stream that is busy is starting, and its consumers are not asked for again.
+        let is_slow = !is_replica
+            && !self.is_busy()
+            && !Consumer::starts_quickly(&config, self.stream.store());
+        let stored = cx.files.stored_consumer(&self.account, &self.name, name);
+        // The reference writes no time for some consumers.
+        let is_same = |at: DateTime| at.is_zero() || at.to_timestamp() == created.to_timestamp();
+        let is_there = stored.as_ref().is_some_and(|stored| is_same(stored.created));
+        if stored.is_some() && !is_there {
+            cx.files.remove_stored_consumer(&self.account, &self.name, name, cx.out);
+        }
+        let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
+        let files = self.consumer_files((name, created), config, cx);
+        let builder = ConsumerBuilder::new(&self.account, &self.stream, (name, created), cx);
+        let mut builder = builder.map_err(|_| ErrorKind::StreamNotFound)?;
+        (builder.recovering, builder.asleep) = (is_there && !is_replica, is_replica);
+        let needs_job = is_slow && !is_there && initial.is_none();
+        // A replica's state is in its log. Any state in its files predates the log.
+        let earlier = (is_replica && is_there).then(|| files.open().ok()).flatten();
+        let earlier =
+            earlier.filter(ConsumerStore::has_state).and_then(|store| store.state().ok().cloned());
+        // No log has the initial state of a replica, so its files must.
+        let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
+        let create = move |messages: &mut dyn Store| {
+            let own = if is_replica {
+                ConsumerStore::in_memory(&files.name, files.config)
+            } else {
+                files.open()
+            };
+            builder.build(messages, own?, earlier.or(initial))
+        };
+        if needs_job {
+            if self.queue.can_lend_to_reader() {
+                let name = name.to_owned();
+                self.spawn_on_store(self.cost_by_size(), create, cx, |entry, made, cx| {
+                    entry.add_created(name, made, cx);
+                });
+            }
+            return Poll::Pending;
+        }
+        let made =
+            create(self.stream.store()).map_err(|error| not_created(name, &error, cx.out))?;
+        let handover = if is_unsaved { Handover::Unsaved } else { Handover::None };
+        let id = self.add_consumer(made, handover, cx);
+        if !is_unsaved && !has_config {
+            self.store_replica_config(id, cx);
+        }
+        Poll::Ready(Ok(id))
+    }
+
+    /// Adds the consumer that a job of [`StreamEntry::host_consumer`] has created. That happens at once, so that it misses
+    /// no change of its stream.
+    fn add_created(
+        &mut self,
+        name: String,
+        made: StoreResult<Consumer>,
+        cx: &mut ShardContext<'_>,
+    ) {
+        let mut event = ShardEvent::Ready(self.key());
+        if self.queue.phase() != Phase::Ending {
+            match made {
+                Ok(made) => _ = self.add_consumer(made, Handover::Created, cx),
+                Err(error) => {
+                    let error = not_created(&name, &error, cx.out);
+                    event = ShardEvent::Failed(self.key(), Some(name), error);
+                }
+            }
+            self.queue.owe_turn();
+        }
+        cx.for_cluster.push(event);
+    }
+
+    /// What opens the store of one of its consumers.
+    pub(crate) fn consumer_files(
+        &mut self,
+        (name, created): (&str, DateTime),
+        config: ConsumerConfig,
+        cx: &ShardContext<'_>,
+    ) -> ConsumerFiles {
+        let make = || cx.files.consumer_directory(&self.account, &self.name);
+        let directory = self.consumer_directory.get_or_insert_with(make).clone();
+        let storage = self.stream.config().storage;
+        ConsumerFiles { directory, storage, name: name.to_owned(), created, config }
+    }
+
+    /// Recovers a stored consumer, whose store may be among the `opened` ones. Returns the text for the log if that fails.
+    pub(crate) fn recover_consumer(
+        &mut self,
+        StoredConsumer { name, meta, .. }: StoredConsumer,
+        opened: &mut Opened,
+        cx: &mut ShardContext<'_>,
+    ) -> Result<(), String> {
+        // The reference writes no time for some that have no name of their own.
+        let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
+        let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
+        let own =
+            own.map_or_else(|| self.consumer_files((&name, created), meta.config, cx).open(), Ok);
+        let restored = own.and_then(|own| {
+            let mut builder =
+                ConsumerBuilder::new(&self.account, &self.stream, (&name, created), cx)?;
+            builder.recovering = true;
+            let interest = Listeners { out: cx.out, account: &self.account };
+            let consumer = builder.build_with(self.stream.store(), own, &interest)?;
+            let id = self.add_consumer(consumer, Handover::None, cx);
+            self.consumers.record_refiltered(id);
+            Ok(())
+        });
+        let Err(error) = restored else { return Ok(()) };
+        let text = format!("    Error restoring consumer '{name}' state: {error}");
+        // Its delivery state is unknown, so remove it: its client must create it again.
+        if matches!(error, StoreError::CorruptState) {
+            let path = cx.files.stream_dir(&self.account, &self.name);
+            remove_dir_if_exists(cx.files.disk().as_ref(), &paths::consumers(&path).join(&name))
+                .map_err(|error| format!("{text}; it could not be removed: {error}"))?;
+        }
+        Err(text)
+    }
+
+    /// Registers a new or recovered consumer, and subscribes for it.
+    pub(crate) fn add_consumer(
+        &mut self,
+        consumer: Consumer,
+        handover: Handover,
+        cx: &mut ShardContext<'_>,
+    ) -> ConsumerId {
+        let id = cx.ids.next(ConsumerId::new);
+        work_counter::count(STEPS_OF_A_CONSUMER);
+        let (is_asleep, config) = (consumer.is_asleep(), consumer.config().clone());
+        self.consumers.insert(ConsumerEntry::new(id, consumer, handover));
+        cx.parents.insert(id, self.id);
+        self.consumers.record_interest(&config, &mut self.stream);
+        if !is_asleep {
+            self.connect_consumer(id, cx);
+            self.pump_consumer(id, cx);
+        }
+        id
+    }
+
+    /// Subscribes for a consumer that delivers, or ends the subscriptions of one that does not.
+    pub(crate) fn connect_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return };
+        if consumer.is_asleep() {
+            return self.subscriptions.remove_consumer(id, cx.out);
+        }
+        self.subscriptions.add_consumer(id, consumer.name(), consumer.config(), cx);
+        self.watch_delivery(id, cx);
+    }
+
+    /// Watches the interest in a push consumer's deliver subject.
+    fn watch_delivery(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        let Some(entry) = self.consumers.get(id) else { return };
+        let config = entry.consumer.config();
+        let subject = config.deliver_subject.as_str();
+        let queue = (!config.deliver_group.is_empty()).then_some(&*config.deliver_group);
+        let delivery = config.is_push().then_some(Delivery { subject, queue });
+        let active = cx.out.watch(&self.account, delivery, Watcher::Consumer(id));
+        if delivery.is_some() {
+            self.interest_changed(id, active, cx);
+        }
+    }
+
+    /// The interest in a consumer's deliver subject may have changed. A wildcard subscriber does not
+    /// count: its messages would be treated as delivered.
+    pub(crate) fn interest_changed(
+        &mut self,
+        id: ConsumerId,
+        active: bool,
+        cx: &mut ShardContext<'_>,
+    ) {
+        self.with_consumer(id, cx, |it, turn| it.consumer.interest_changed(active, turn.now));
+    }
+
+    /// Deletes a consumer whose stream still exists.
+    pub(crate) fn remove_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
+        let Some(entry) = self.consumers.get_mut(id) else { return };
+        // The messages that it still needed are above its ack floor, except those that it gave up on.
+        let needed_from =
+            entry.consumer.store().state().map_or(StreamSequence::default(), |state| {
+                let floor = state.ack_floor.stream.next();
+                state.redelivered.keys().next().map_or(floor, |given_up| floor.min(*given_up))
+            });
+        if let Err(error) = entry.consumer.delete(cx.now) {
+            let name = entry.consumer.name();
+            cx.out.log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
+        }
+        if !self.drop_consumer(id, cx) {
+            return;
+        }
+        // A stream that is starting has consumers that are not open yet.
+        let empty = self.consumers.is_empty() && self.queue.phase() == Phase::Running;
+        let retention = self.stream.config().retention;
+        if retention == RetentionPolicy::Interest {
+            if empty && !self.stream.is_replicated() {
+                if let Err(error) = self.stream.purge_all(cx.now) {
+                    let text = format!("Could not purge stream {}: {error}", self.label());
+                    cx.out.log(Level::Warn, &text);
+                }
+                self.mark_dirty(cx);
+                self.pump_stream(cx);
+            } else {
+                self.release_from(needed_from, cx);
+            }
+        }
+    }
+
+    /// Carries out the last effects of a deleted consumer, and drops it. False if it has left already.
+    pub(crate) fn drop_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) -> bool {
+        self.pump_consumer(id, cx);
+        let Some(entry) = self.take_consumer(id, cx) else { return false };
+        self.consumers.record_interest(entry.consumer.config(), &mut self.stream);
+        self.release(entry.responses, None, cx);
+        true
+    }
+
+    /// Takes a consumer out of the engine, and ends its subscriptions.
+    pub(crate) fn take_consumer(
+        &mut self,
+        id: ConsumerId,
+        cx: &mut ShardContext<'_>,
+    ) -> Option<Box<ConsumerEntry>> {
+        let entry = self.consumers.remove(id)?;
+        cx.parents.remove(&id);
+        work_counter::count(STEPS_OF_A_CONSUMER);
+        cx.schedule.forget(Asset::Consumer(id));
+        self.subscriptions.remove_consumer(id, cx.out);
+        if self.consumers.is_empty() {
+            self.subscriptions.end_acks(cx.out);
+        }
+        Some(entry)
+    }
+}
