@@ -14,8 +14,6 @@
 //! Decoders accept arbitrary input: malformed input is an error, and allocations are bounded by the input's length.
 //! They are lenient where the reference is: trailing bytes, a missing sender's term, a missing extension.
 
-use std::fmt;
-
 use bytes::{BufMut, Bytes};
 use jetstream::util::varint::{put_uvarint, take_uvarint, uvarint_len};
 
@@ -42,35 +40,24 @@ const EMPTY: u8 = 2;
 const NO_PEER: [u8; 8] = [0; 8];
 
 /// An encoding or decoding error. The texts are the reference's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A fixed-length message has the wrong length.
+    #[error("raft: message of {0} bytes")]
     WrongLength(usize),
     /// An append entry is truncated, or holds an entry of length 0 or of more than [`MAX_ENTRY_DATA`].
+    #[error("raft: append entry corrupt")]
     CorruptAppendEntry,
     /// More than [`MAX_ENTRIES`] entries.
+    #[error("raft: append entry can contain a max of 64k entries")]
     TooManyEntries,
     /// The peer state is truncated.
+    #[error("raft: corrupt peer state")]
     CorruptPeerState,
     /// The snapshot is truncated.
+    #[error("raft: snapshot corrupt")]
     CorruptSnapshot,
 }
-
-impl fmt::Display for WireError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            WireError::WrongLength(len) => write!(f, "raft: message of {len} bytes"),
-            WireError::CorruptAppendEntry => f.write_str("raft: append entry corrupt"),
-            WireError::TooManyEntries => {
-                f.write_str("raft: append entry can contain a max of 64k entries")
-            }
-            WireError::CorruptPeerState => f.write_str("raft: corrupt peer state"),
-            WireError::CorruptSnapshot => f.write_str("raft: snapshot corrupt"),
-        }
-    }
-}
-
-impl std::error::Error for WireError {}
 
 /// Takes fixed-length fields off the front of an input.
 struct Fields<'a>(&'a [u8]);

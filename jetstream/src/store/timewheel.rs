@@ -12,7 +12,6 @@
 use crate::util::time::Timestamp;
 use crate::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 use std::collections::BTreeSet;
-use std::fmt;
 
 const VERSION: u8 = 1;
 /// Bytes before the first entry.
@@ -25,27 +24,18 @@ pub struct TimeWheel {
 }
 
 /// Why bytes are not the state of a wheel or of schedules.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WheelDecodeError {
     /// Shorter than the header.
+    #[error("short buffer")]
     ShortBuffer,
     /// Of an unknown version.
+    #[error("thw: encoded version not known")]
     UnknownVersion,
     /// An entry breaks off.
+    #[error("unexpected EOF")]
     UnexpectedEof,
 }
-
-impl fmt::Display for WheelDecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            WheelDecodeError::ShortBuffer => "short buffer",
-            WheelDecodeError::UnknownVersion => "thw: encoded version not known",
-            WheelDecodeError::UnexpectedEof => "unexpected EOF",
-        })
-    }
-}
-
-impl std::error::Error for WheelDecodeError {}
 
 /// Appends the header of `thw.db` and `sched.db`.
 pub(crate) fn put_header(out: &mut Vec<u8>, entries: usize, high_sequence: u64) {

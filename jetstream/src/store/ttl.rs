@@ -4,20 +4,12 @@ use crate::duration;
 use crate::headers;
 use crate::types::MessageTtl;
 use crate::util::time::Timestamp;
-use std::fmt;
 
 /// A `Nats-TTL` that is neither `never`, nor a duration of at least a second, nor a number of
 /// seconds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("invalid per-message TTL")]
 pub struct InvalidTtl;
-
-impl fmt::Display for InvalidTtl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("invalid per-message TTL")
-    }
-}
-
-impl std::error::Error for InvalidTtl {}
 
 impl MessageTtl {
     /// Reads the value of a `Nats-TTL` header. `0` is a duration below a second, and so invalid.

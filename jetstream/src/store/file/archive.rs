@@ -3,8 +3,6 @@
 //! Only what the format needs is written and read: regular files. Other kinds of entries are
 //! reported to the reader, who refuses them.
 
-use std::fmt;
-
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::util::time::Timestamp;
@@ -124,24 +122,15 @@ fn extended_line(key: &str, value: &str) -> String {
 }
 
 /// Why an archive cannot be read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
     /// An invalid header.
+    #[error("archive/tar: invalid tar header")]
     Header,
     /// An invalid or oversized extended header.
+    #[error("archive/tar: invalid extended header")]
     Extended,
 }
-
-impl fmt::Display for ArchiveError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            ArchiveError::Header => "archive/tar: invalid tar header",
-            ArchiveError::Extended => "archive/tar: invalid extended header",
-        })
-    }
-}
-
-impl std::error::Error for ArchiveError {}
 
 /// An event from reading an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]

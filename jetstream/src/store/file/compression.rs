@@ -5,8 +5,6 @@
 //! a stream, and the original's last eight bytes verbatim behind it, so that a file always ends
 //! with the checksum of its last record.
 
-use std::fmt;
-
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::util::varint::{put_uvarint, take_uvarint};
@@ -28,36 +26,27 @@ const ALGORITHM_S2: u8 = 1;
 const TRAILER: usize = 8;
 
 /// Why data could not be decompressed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CompressionError {
     /// The original length is missing or overlong.
+    #[error("metadata incomplete")]
     MetadataIncomplete,
     /// An algorithm byte other than none and S2.
+    #[error("compression algorithm not known")]
     UnknownAlgorithm,
     /// Fewer than eight bytes to compress.
+    #[error("uncompressed buffer is too short")]
     UncompressedTooShort,
     /// Fewer than eight bytes to decompress.
+    #[error("compressed buffer is too short")]
     CompressedTooShort,
     /// The stream's framing or content is damaged.
+    #[error("s2: corrupt input")]
     Corrupt,
     /// The content is not as long as it was said to be.
+    #[error("s2: unexpected length")]
     LengthMismatch,
 }
-
-impl fmt::Display for CompressionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            CompressionError::MetadataIncomplete => "metadata incomplete",
-            CompressionError::UnknownAlgorithm => "compression algorithm not known",
-            CompressionError::UncompressedTooShort => "uncompressed buffer is too short",
-            CompressionError::CompressedTooShort => "compressed buffer is too short",
-            CompressionError::Corrupt => "s2: corrupt input",
-            CompressionError::LengthMismatch => "s2: unexpected length",
-        })
-    }
-}
-
-impl std::error::Error for CompressionError {}
 
 fn masked_crc(data: &[u8]) -> u32 {
     crc32c::crc32c(data).rotate_right(15).wrapping_add(0xa282_ead8)

@@ -65,27 +65,18 @@ impl fmt::Display for Cipher {
 }
 
 /// Why something sealed could not be opened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncryptionError {
     /// A key file of an impossible length.
+    #[error("encryption bad key size")]
     BadKeySize,
     /// No key that is known opens it.
+    #[error("unable to recover keys")]
     UnableToRecoverKeys,
     /// The data was changed, or sealed with another seed.
+    #[error("message authentication failed")]
     Unauthentic,
 }
-
-impl fmt::Display for EncryptionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            EncryptionError::BadKeySize => "encryption bad key size",
-            EncryptionError::UnableToRecoverKeys => "unable to recover keys",
-            EncryptionError::Unauthentic => "message authentication failed",
-        })
-    }
-}
-
-impl std::error::Error for EncryptionError {}
 
 /// One operator key as it applies to one account (or RAFT group).
 #[derive(Clone)]

@@ -13,7 +13,6 @@
 //! ```
 //! [`IndexFile`] is the decoded content; recovery checks it against the blocks.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use super::block::Block;
@@ -33,60 +32,42 @@ const VERSION: u8 = 4;
 const MIN_LEN: usize = 32;
 
 /// Why an index file is not used.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// Shorter than any index; its length in bytes.
+    #[error("Stream state too short ({0} bytes)")]
     TooShort(usize),
     /// The file's own checksum is wrong.
+    #[error("Stream state checksum did not match")]
     Checksum,
     /// The stream's key does not open it.
+    #[error("Stream state error reading encryption key: {0}")]
     Encryption(String),
     /// Not an index, or of an unknown version.
+    #[error("Stream state magic and version mismatch")]
     Version,
     /// A subject of an impossible length.
+    #[error("Stream state bad subject len ({0})")]
     SubjectLength(u64),
     /// An invalid subject.
+    #[error("Stream state corrupt subject detected")]
     Subject,
     /// A damaged delete set.
+    #[error("Stream state error decoding avl dmap: {0}")]
     Deletes(String),
     /// A number is missing or overlong.
+    #[error("Stream state has no checksum present")]
     Truncated,
     /// The checksum of the last record is missing.
+    #[error("Stream state has no checksum present")]
     NoChecksum,
     /// The last block is not the last one listed.
+    #[error("Stream state block does not exist or index mismatch")]
     LastBlock,
     /// Totals that do not add up.
+    #[error("Stream state encountered internal inconsistency on recover")]
     Inconsistent,
 }
-
-impl fmt::Display for IndexError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            IndexError::TooShort(len) => write!(f, "Stream state too short ({len} bytes)"),
-            IndexError::Checksum => f.write_str("Stream state checksum did not match"),
-            IndexError::Encryption(error) => {
-                write!(f, "Stream state error reading encryption key: {error}")
-            }
-            IndexError::Version => f.write_str("Stream state magic and version mismatch"),
-            IndexError::SubjectLength(len) => write!(f, "Stream state bad subject len ({len})"),
-            IndexError::Subject => f.write_str("Stream state corrupt subject detected"),
-            IndexError::Deletes(error) => {
-                write!(f, "Stream state error decoding avl dmap: {error}")
-            }
-            IndexError::Truncated | IndexError::NoChecksum => {
-                f.write_str("Stream state has no checksum present")
-            }
-            IndexError::LastBlock => {
-                f.write_str("Stream state block does not exist or index mismatch")
-            }
-            IndexError::Inconsistent => {
-                f.write_str("Stream state encountered internal inconsistency on recover")
-            }
-        }
-    }
-}
-
-impl std::error::Error for IndexError {}
 
 /// A subject as the index file lists it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

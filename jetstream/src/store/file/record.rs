@@ -95,30 +95,21 @@ pub enum RecordKind {
 }
 
 /// Why bytes are not a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// Fewer bytes than the smallest record.
+    #[error("record too short")]
     TooShort,
     /// Lengths that contradict each other.
+    #[error("sanity check failed")]
     Sanity,
     /// The record would end behind the data.
+    #[error("message overrun")]
     Overrun,
     /// Everything fits, but the bytes are not those that were written.
+    #[error("invalid checksum")]
     Checksum,
 }
-
-impl fmt::Display for RecordError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            RecordError::TooShort => "record too short",
-            RecordError::Sanity => "sanity check failed",
-            RecordError::Overrun => "message overrun",
-            RecordError::Checksum => "invalid checksum",
-        })
-    }
-}
-
-impl std::error::Error for RecordError {}
 
 /// The layout of a record whose checksum has not been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]

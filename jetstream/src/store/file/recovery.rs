@@ -5,7 +5,6 @@
 //! truncates a block at its first bad record, keeps the rest too.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -34,16 +33,9 @@ use crate::store::timewheel::TimeWheel;
 use crate::util::time::Timestamp;
 
 /// Why a store could not be opened.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct OpenError(pub StoreError);
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl std::error::Error for OpenError {}
 
 impl From<StoreError> for OpenError {
     fn from(error: StoreError) -> OpenError {

@@ -4,7 +4,6 @@
 //! data. Bytes after the end of the archive are ignored. Paths are checked before anything is written, and sizes
 //! are reported before the content is read, so that the caller can enforce its limits.
 
-use std::fmt;
 use std::path::{Component, Path, PathBuf};
 
 use super::archive::{ArchiveError, ArchiveEvent, ArchiveReader};
@@ -15,36 +14,27 @@ use crate::store::error::StoreError;
 use crate::util::work_counter;
 
 /// Why a restore failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// The compressed stream is damaged.
+    #[error("{0}")]
     Compression(CompressionError),
     /// The archive is damaged.
+    #[error("{0}")]
     Archive(ArchiveError),
     /// An entry is not one of a snapshot's regular files, or is oversized metadata.
+    #[error("unexpected content ({0})")]
     UnexpectedContent(String),
     /// The archive ended before it was complete.
+    #[error("unexpected EOF")]
     Incomplete,
     /// The total size of the files exceeds the limit.
+    #[error("maximum bytes exceeded")]
     TooLarge,
     /// The disk failed.
+    #[error("{0}")]
     Disk(StoreError),
 }
-
-impl fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RestoreError::Compression(error) => error.fmt(f),
-            RestoreError::Archive(error) => error.fmt(f),
-            RestoreError::UnexpectedContent(name) => write!(f, "unexpected content ({name})"),
-            RestoreError::Incomplete => f.write_str("unexpected EOF"),
-            RestoreError::TooLarge => f.write_str("maximum bytes exceeded"),
-            RestoreError::Disk(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
 
 /// Bytes that one call of [`Restore::unpack`] processes; its last chunk may exceed this.
 const BYTES_AT_A_TIME: usize = 1 << 20;

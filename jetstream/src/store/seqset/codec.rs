@@ -10,7 +10,6 @@
 
 use super::chunk::{Bitmap, Chunk, SPAN, WORDS};
 use super::{SequenceSet, split};
-use std::fmt;
 
 /// First byte of an encoded set.
 pub(crate) const MAGIC: u8 = 22;
@@ -21,24 +20,15 @@ const WORDS_V1: usize = 64;
 const NODE_LEN_V1: usize = 8 + WORDS_V1 * 8 + 2;
 
 /// Why bytes are not an encoded set.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SequenceSetError {
     /// Too short, not starting like one, or impossible.
+    #[error("ss: bad encoding")]
     BadEncoding,
     /// Of an unknown version.
+    #[error("ss: bad version")]
     BadVersion,
 }
-
-impl fmt::Display for SequenceSetError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            SequenceSetError::BadEncoding => "ss: bad encoding",
-            SequenceSetError::BadVersion => "ss: bad version",
-        })
-    }
-}
-
-impl std::error::Error for SequenceSetError {}
 
 impl SequenceSet {
     /// How many bytes [`SequenceSet::encode_into`] appends.

@@ -282,7 +282,8 @@ impl StreamReplica {
             {
                 cx.with_stream(self.stream, StreamEntry::end_applying);
                 if cx.engine.can_apply(self.stream)
-                    && cx.with_stream(self.stream, |it, cx| it.spawn_repair(positions, cx)) == Some(true)
+                    && cx.with_stream(self.stream, |it, cx| it.spawn_repair(positions, cx))
+                        == Some(true)
                 {
                     (catch_up.has_task, catch_up.has_positions) = (true, true);
                     self.progress.job = Some(StoreJob::Other);
