@@ -17,6 +17,7 @@ use super::{
     Disk, DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
     remove_dir_if_exists, remove_file_if_exists, replace_together, staging_path,
 };
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -351,7 +352,8 @@ impl DiskJob {
     }
 
     /// Cancels the job and those that it comes [after](DiskJob::after): from now on they change no file by path, and
-    /// count as done. If a thread is running one, this waits for a call that names a file, but not for a sync.
+    /// count as done. If a thread is running one, this waits for a call that names a file, but not for a sync,
+    /// unless the journal has to settle that file first.
     pub fn abandon(&self) {
         self.gate.close();
         self.earlier.iter().filter_map(Weak::upgrade).for_each(|job| job.abandon());
@@ -423,9 +425,12 @@ impl DiskJob {
     fn add_records(&self, steps: &[Step], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
         let mut staged = Vec::new();
         self.gate.pass(|| {
-            self.new_dir.iter().try_for_each(|dir| commit.add_new_dir(dir, 1))?;
+            self.new_dir.iter().try_for_each(|dir| commit.add_new_dir(dir))?;
             steps.iter().try_for_each(|step| step.add_records(commit, &mut staged))
         })?;
+        // A file that was staged twice has its last content.
+        let mut seen = BTreeSet::new();
+        staged.retain(|path| seen.insert(path.clone()));
         Ok(staged)
     }
 

@@ -280,7 +280,7 @@ fn a_stream_that_is_deleted_in_a_catch_up_stays_deleted() {
 #[test]
 fn a_replica_without_room_for_its_catch_up_is_not_current_until_it_has_room() {
     let (mut cluster, away) = catching_up();
-    cluster.disk(away).fill_up();
+    cluster.synced_disk(away).fill_up();
     // More than the last block of its files has room for.
     cluster.send_all(&[("s.a", "", "x".repeat(100_000).as_str()); 3]);
     cluster.mute(&[]);

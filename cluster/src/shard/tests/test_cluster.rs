@@ -576,10 +576,11 @@ impl TestCluster {
         }
     }
 
-    /// The disk of a running server, after a checkpoint: the journal neither holds room nor repairs anything.
+    /// A server's disk after a checkpoint, so that the journal has no room to give back.
     pub fn synced_disk(&self, server: usize) -> &SimDisk {
-        let journal = self.meta_shard(server).engine().disk().journal().expect("it has one");
-        journal.checkpoint().expect("the disk works");
+        let journal = self.shards(server).first().and_then(|it| it.engine().disk().journal());
+        let synced = journal.map_or(Ok(()), Journal::checkpoint);
+        assert!(synced.is_ok() || self.disks[server].is_crashed(), "{synced:?}");
         self.disk(server)
     }
 

@@ -74,14 +74,21 @@ impl<'a> Commit<'a> {
         read_range(&*file, 0..file.len()?)
     }
 
-    /// Adds a new directory with its files, and `depth` levels of directories. Deeper ones belong
-    /// to others, who may have synced files there that the journal does not know.
-    pub fn add_new_dir(&mut self, dir: &Path, depth: usize) -> io::Result<()> {
+    /// Adds a new directory with its files, and one level of directories. Deeper ones belong to
+    /// others, who may have synced files there that the journal does not know.
+    pub fn add_new_dir(&mut self, dir: &Path) -> io::Result<()> {
         self.add(Kind::Dir, dir, 0, &[])?;
+        self.journal.live().set_root(dir);
+        self.add_entries(dir, 1)
+    }
+
+    fn add_entries(&mut self, dir: &Path, depth: usize) -> io::Result<()> {
         for entry in self.journal.disk.list(dir)? {
             let path = dir.join(&entry.name);
             if entry.is_dir {
-                self.add_new_dir(&path, depth.checked_sub(1).ok_or_else(unfit)?)?;
+                let depth = depth.checked_sub(1).ok_or_else(unfit)?;
+                self.add(Kind::Dir, &path, 0, &[])?;
+                self.add_entries(&path, depth)?;
             } else if !super::is_staged(&path) {
                 self.add_new_file(&path)?;
             }

@@ -30,7 +30,7 @@ const SECTOR_LEN: usize = 512;
 pub(super) const ANCHOR_LEN: u64 = 8;
 
 /// What a record says about its path.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Kind {
     /// It is a directory.
     Dir = 1,
@@ -44,6 +44,8 @@ pub(super) enum Kind {
     Replace,
     /// The records of this path and all below it are void, up to and including the epoch.
     Forget,
+    /// The same for this path alone.
+    ForgetOne,
 }
 
 #[derive(Debug)]
@@ -78,8 +80,9 @@ fn take_record(body: &mut Bytes) -> Option<Record> {
         return None;
     }
     let (kind, epoch, offset) = (body.get_u8(), body.get_u64_le(), body.get_u64_le());
-    let kind =
-        [Dir, Create, Append, Put, Replace, Forget].into_iter().find(|it| *it as u8 == kind)?;
+    let kind = [Dir, Create, Append, Put, Replace, Forget, ForgetOne]
+        .into_iter()
+        .find(|it| *it as u8 == kind)?;
     let (path_len, data_len) = (body.get_u32_le() as usize, body.get_u32_le() as usize);
     if body.len() < path_len.checked_add(data_len)? {
         return None;
@@ -230,7 +233,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_body_is_survived(records in prop::collection::vec(0..8u8, 0..80)) {
+        fn any_body_is_survived(records in prop::collection::vec(0..9u8, 0..80)) {
             let _ = read_segment(&frame(&records, 0, 9).into(), 9, &mut Vec::new());
         }
     }

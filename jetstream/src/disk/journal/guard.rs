@@ -113,9 +113,9 @@ impl Disk for JournaledDisk {
         let mut removals = live.removals_below(dir);
         removals.retain(|(path, _)| path.parent() == Some(dir));
         let removed = removals.iter().map(|(path, _)| path.as_path()).filter(|it| live.covers(it));
-        let paths: Vec<&Path> = removed.chain(live.is_young(dir).then_some(dir)).collect();
+        let (paths, is_young) = (removed.collect::<Vec<_>>(), live.is_young(dir));
         drop(live);
-        if paths.is_empty() {
+        if paths.is_empty() && !is_young {
             self.0.disk.sync_dir(dir)?;
         } else {
             self.0.settle(&paths, Some(dir))?;

@@ -16,6 +16,8 @@ struct Live {
     /// Where its recorded bytes end.
     len: u64,
     is_dir: bool,
+    /// It is the outermost directory of one creation.
+    is_root: bool,
     /// Another file was renamed over it.
     is_replaced: bool,
 }
@@ -23,8 +25,21 @@ struct Live {
 /// What has to be synced before records can be dropped.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
-    pub files: Vec<PathBuf>,
+    pub files: BTreeSet<PathBuf>,
     pub dirs: BTreeSet<PathBuf>,
+}
+
+impl Unsynced {
+    fn add(&mut self, path: &Path, live: &Live) {
+        if live.is_dir {
+            self.dirs.insert(path.into());
+        } else {
+            self.files.insert(path.into());
+        }
+        if live.is_replaced || live.created.is_some() {
+            self.dirs.extend(path.parent().map(Path::to_owned));
+        }
+    }
 }
 
 /// The paths that were removed or renamed at some time, each with the number of that removal.
@@ -74,6 +89,11 @@ impl LivePaths {
         Some(self.epoch)
     }
 
+    /// Marks a directory that was just added as the outermost of its creation.
+    pub fn set_root(&mut self, dir: &Path) {
+        self.paths.get_mut(dir).into_iter().for_each(|live| live.is_root = true);
+    }
+
     /// Whether anything at or below `path` is live.
     pub fn covers(&self, path: &Path) -> bool {
         below(&self.paths, path).next().is_some()
@@ -97,10 +117,28 @@ impl LivePaths {
         self.is_young(path) && self.created(path) != path.parent().and_then(|dir| self.created(dir))
     }
 
-    /// The outermost young directory around `path`, or else `path`. Replay recreates such a
-    /// directory from its records alone, so no part of it can be forgotten before the whole.
-    pub fn young_root<'a>(&self, path: &'a Path) -> &'a Path {
-        path.ancestors().filter(|above| self.is_young(above)).last().unwrap_or(path)
+    /// The young directories at and above `path` that were each created as a whole.
+    pub fn young_roots<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
+        let is_young_root = |live: &Live| live.is_root && live.created.is_some();
+        path.ancestors().filter(move |above| self.paths.get(*above).is_some_and(is_young_root))
+    }
+
+    /// Adds a young root with all that belongs to it, and returns those paths. Replay recreates it from its
+    /// records alone, so no part can be forgotten before the whole. Other creations in it, such as a
+    /// stream's consumers, stand on their own.
+    pub fn add_creation(&self, root: &Path, unsynced: &mut Unsynced) -> Vec<PathBuf> {
+        let (mut paths, mut nested) = (Vec::new(), None);
+        for (path, live) in below(&self.paths, root) {
+            if nested.is_some_and(|nested| path.starts_with(nested)) {
+                continue;
+            } else if live.is_root && live.created.is_some() && path != root {
+                nested = Some(path);
+            } else {
+                unsynced.add(path, live);
+                paths.push(path.clone());
+            }
+        }
+        paths
     }
 
     /// Records a removal that is not durable yet.
@@ -137,27 +175,21 @@ impl LivePaths {
 
     /// Adds what is durable only through the records at and below `path`.
     pub fn add_unsynced(&self, path: &Path, unsynced: &mut Unsynced) {
-        for (path, live) in below(&self.paths, path) {
-            if live.is_dir {
-                unsynced.dirs.insert(path.clone());
-            } else {
-                unsynced.files.push(path.clone());
-            }
-            if live.is_replaced || live.created.is_some() {
-                unsynced.dirs.extend(path.parent().map(Path::to_owned));
-            }
-        }
+        below(&self.paths, path).for_each(|(path, live)| unsynced.add(path, live));
     }
 
     /// Records that the records at and below `path` are gone, up to and including `epoch`.
     pub fn forget(&mut self, path: &Path, epoch: u64) {
         let affected: Vec<PathBuf> = below(&self.paths, path).map(|(it, _)| it.clone()).collect();
-        for path in affected {
-            if let Some(live) = self.paths.get_mut(&path).filter(|live| live.epoch > epoch) {
-                live.created.take_if(|created| *created <= epoch);
-            } else {
-                self.paths.remove(&path);
-            }
+        affected.iter().for_each(|path| self.forget_one(path, epoch));
+    }
+
+    /// The same for `path` alone.
+    pub fn forget_one(&mut self, path: &Path, epoch: u64) {
+        if let Some(live) = self.paths.get_mut(path).filter(|live| live.epoch > epoch) {
+            live.created.take_if(|created| *created <= epoch);
+        } else {
+            self.paths.remove(path);
         }
     }
 }

@@ -21,6 +21,7 @@ mod replay;
 mod tests;
 mod writer;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -51,6 +52,8 @@ const MAX_CHECKPOINT_LAG: u64 = 2;
 /// The most files and directories that a checkpoint syncs one after the other, which leaves the
 /// disk to others. With more, it syncs the file system.
 const MAX_SINGLE_SYNCS: usize = 1_024;
+/// The same for a checkpoint that a client waits for.
+const MAX_AWAITED_SYNCS: usize = 64;
 
 /// How soon the journal needs a [`Journal::checkpoint`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,6 +88,10 @@ pub struct Journal {
 
 fn is_staged(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "tmp")
+}
+
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 impl Journal {
@@ -147,8 +154,20 @@ impl Journal {
     /// # Errors
     /// A file cannot be synced. Its records stay.
     pub fn checkpoint(&self) -> io::Result<()> {
+        self.checkpoint_with(MAX_SINGLE_SYNCS)
+    }
+
+    /// A quicker [`Journal::checkpoint`], for a client that waits until some bytes are in no segment.
+    ///
+    /// # Errors
+    /// As [`Journal::checkpoint`].
+    pub fn scrub(&self) -> io::Result<()> {
+        self.checkpoint_with(MAX_AWAITED_SYNCS)
+    }
+
+    fn checkpoint_with(&self, max_single: usize) -> io::Result<()> {
         let _only = self.checkpointing.lock().unwrap_or_else(PoisonError::into_inner);
-        let done = self.check_failure().and_then(|()| self.run_checkpoint());
+        let done = self.check_failure().and_then(|()| self.run_checkpoint(max_single));
         if self.failure.get().is_some() {
             self.need.store(CheckpointNeed::None as u8, Ordering::Relaxed);
         } else if done.is_err() {
@@ -158,7 +177,7 @@ impl Journal {
         done
     }
 
-    fn run_checkpoint(&self) -> io::Result<()> {
+    fn run_checkpoint(&self, max_single: usize) -> io::Result<()> {
         let old = self.segments()?;
         let next = self.is_open.load(Ordering::Relaxed).then(|| self.create_segment().ok());
         let mut unsynced = Unsynced::default();
@@ -171,7 +190,7 @@ impl Journal {
             (live.end_epoch(), live.removals_below(&self.root))
         };
         unsynced.dirs.extend(removals.iter().filter_map(|(path, _)| Some(path.parent()?.into())));
-        self.sync(unsynced)?;
+        self.sync(unsynced, max_single)?;
         self.remove_segments(old)?;
         let mut live = self.live();
         live.forget(&self.root, epoch);
@@ -244,49 +263,59 @@ impl Journal {
         if is_needed { self.settle(&[path], None) } else { Ok(()) }
     }
 
-    /// Syncs all that is live at and below `paths`, and `dir`. Then voids the records of these paths.
+    /// Syncs all that is live at and below `paths`, `dir`, and the young directories around
+    /// them. Then voids those records.
     fn settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<()> {
-        if paths.is_empty() {
+        if paths.is_empty() && dir.is_none() {
             return Ok(());
         }
         self.check_failure()?;
         let mut unsynced = Unsynced::default();
         unsynced.dirs.extend(dir.map(Path::to_owned));
-        let (epoch, roots) = {
+        let (epoch, around) = {
             let _no_commits = self.epoch.write().unwrap_or_else(PoisonError::into_inner);
             let mut live = self.live();
-            let mut roots: Vec<&Path> = paths.iter().map(|path| live.young_root(path)).collect();
-            roots.dedup();
-            roots.iter().for_each(|root| live.add_unsynced(root, &mut unsynced));
-            (live.end_epoch(), roots)
+            paths.iter().for_each(|path| live.add_unsynced(path, &mut unsynced));
+            let roots: BTreeSet<&Path> =
+                paths.iter().chain(&dir).flat_map(|path| live.young_roots(path)).collect();
+            let around: Vec<PathBuf> =
+                roots.iter().flat_map(|root| live.add_creation(root, &mut unsynced)).collect();
+            (live.end_epoch(), around)
         };
-        self.sync(unsynced)?;
-        let mut records = Vec::new();
-        for root in roots.iter().filter_map(|root| root.strip_prefix(&self.root).ok()) {
-            put_record(&mut records, (Kind::Forget, epoch, 0), root, &[]);
+        self.sync(unsynced, MAX_SINGLE_SYNCS)?;
+        let (mut records, mut is_inside) = (Vec::new(), true);
+        let voided = paths.iter().map(|path| (Kind::Forget, *path));
+        for (kind, path) in voided.chain(around.iter().map(|it| (Kind::ForgetOne, it.as_path()))) {
+            match path.strip_prefix(&self.root) {
+                Ok(relative) => put_record(&mut records, (kind, epoch, 0), relative, &[]),
+                Err(_) => is_inside = false,
+            }
         }
         let shared = self.epoch.read().unwrap_or_else(PoisonError::into_inner);
-        // A path above the store directory has no record.
-        let is_void = !records.is_empty() && self.write(&records);
+        let is_void = is_inside && (records.is_empty() || self.write(&records));
         drop(shared);
         if !is_void {
             return self.checkpoint();
         }
         let mut live = self.live();
-        roots.iter().for_each(|root| live.forget(root, epoch));
+        paths.iter().for_each(|path| live.forget(path, epoch));
+        around.iter().for_each(|path| live.forget_one(path, epoch));
         Ok(())
     }
 
     /// Syncs files and directories. Of one that is gone, it makes the removal durable.
-    fn sync(&self, Unsynced { files, mut dirs }: Unsynced) -> io::Result<()> {
+    fn sync(&self, Unsynced { files, mut dirs }: Unsynced, max_single: usize) -> io::Result<()> {
         let checked = |path: &Path, synced: io::Result<()>| match synced {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Ok(path.parent().map(Path::to_owned))
+            Err(error) if is_gone(&error) => Ok(path.parent().map(Path::to_owned)),
+            // These two come from opening it.
+            Err(error)
+                if !is_exhausted(&error) && error.kind() != io::ErrorKind::PermissionDenied =>
+            {
+                Err(self.fail(path, &error))
             }
-            Err(error) if !is_exhausted(&error) => Err(self.fail(path, &error)),
             synced => synced.map(|()| None),
         };
-        if files.len() + dirs.len() > MAX_SINGLE_SYNCS {
+        if files.len() + dirs.len() > max_single {
             return checked(&self.root, self.disk.sync_file_system(&self.root)).map(drop);
         }
         for path in files {

@@ -56,14 +56,16 @@ pub(super) fn replay(
 
 /// What is in force for each path. Directories come before their entries.
 fn fold(records: &[Record]) -> BTreeMap<&Path, Vec<Change>> {
-    let mut forgotten: HashMap<&Path, u64> = HashMap::new();
-    for record in records.iter().filter(|record| record.kind == Kind::Forget) {
-        let epoch = forgotten.entry(&record.path).or_default();
+    let mut forgotten: HashMap<(&Path, Kind), u64> = HashMap::new();
+    for record in records.iter().filter(|it| matches!(it.kind, Kind::Forget | Kind::ForgetOne)) {
+        let epoch = forgotten.entry((&record.path, record.kind)).or_default();
         *epoch = record.epoch.max(*epoch);
     }
     let mut folded: BTreeMap<&Path, Vec<Change>> = BTreeMap::new();
     for Record { kind, epoch, offset, path, data } in records {
-        if path.ancestors().any(|above| forgotten.get(above).is_some_and(|last| epoch <= last)) {
+        let above = path.ancestors().map(|above| (above, Kind::Forget));
+        let mut voiding = above.chain([(path.as_path(), Kind::ForgetOne)]);
+        if voiding.any(|key| forgotten.get(&key).is_some_and(|last| epoch <= last)) {
             continue;
         }
         let (changes, mut kind) = (folded.entry(path).or_default(), *kind);
@@ -92,6 +94,13 @@ impl Change {
     }
 }
 
+/// Unlike [`Disk::exists`], it does not take an error for a removal: that would drop the path's records.
+fn is_there(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+    disk.metadata(path)
+        .map(|_| true)
+        .or_else(|error| if super::is_gone(&error) { Ok(false) } else { Err(error) })
+}
+
 struct Replay<'a> {
     disk: &'a dyn Disk,
     /// No frame is lost. A lost one may have replaced or voided any other record.
@@ -103,10 +112,10 @@ impl Replay<'_> {
     /// Returns whether anything had to be changed.
     fn apply(&mut self, path: &Path, change: &Change) -> io::Result<bool> {
         let (disk, kind) = (self.disk, change.kind);
-        let exists = disk.exists(path);
+        let exists = is_there(disk, path)?;
         // What is missing otherwise was removed after the record was written.
         let creates = matches!(kind, Kind::Dir | Kind::Create | Kind::Put)
-            && path.parent().is_some_and(|dir| disk.exists(dir));
+            && is_there(disk, path.parent().unwrap_or(path))?;
         if kind == Kind::Dir && creates && !exists {
             return disk.create_dir_all(path).map(|()| true);
         } else if kind == Kind::Dir || !(exists || creates) {

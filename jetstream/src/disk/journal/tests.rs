@@ -55,13 +55,13 @@ impl Store {
     }
 
     fn create(&self, name: &str, meta: &[u8]) -> io::Result<DiskJob> {
-        self.disk.create_dir_all(&dir(name).join("msgs"))?;
+        ["msgs", "obs"].iter().try_for_each(|it| self.disk.create_dir_all(&dir(name).join(it)))?;
         write_new(&*self.disk, &dir(name).join("meta"), meta)?;
         let mut job = DiskJob::default();
         job.creates(dir(name));
         job.sync_named(self.disk.clone(), dir(name).join("meta"));
         job.sync_dir(self.disk.clone(), dir(name));
-        job.sync_dir(self.disk.clone(), dir(""));
+        job.sync_dir(self.disk.clone(), dir(name).with_file_name(""));
         Ok(job)
     }
 
@@ -87,7 +87,7 @@ impl Store {
 
     fn files(&self, name: &str) -> Files {
         let mut files = Files::new();
-        for prefix in ["", "msgs/"] {
+        for prefix in ["", "msgs/", "obs/c/"] {
             let entries = self.sim.list(&dir(name).join(prefix)).unwrap_or_default();
             for entry in entries.iter().filter(|it| !it.is_dir && !it.name.ends_with(".tmp")) {
                 let path = format!("{prefix}{}", entry.name);
@@ -125,6 +125,7 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
         }
         return removal.map_or(Ok(()), |removal| run(&removal));
     }
+    let has_nested = files.contains_key("obs/c/meta");
     match (kind, files.get_mut(&block)) {
         (2, _) => store.journal().checkpoint(),
         (3, Some(content)) => {
@@ -145,7 +146,17 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
             files.remove(&block);
             disk.remove_file(&path).and_then(|()| disk.sync_dir(&msgs))
         }
-        (7..=10, _) => {
+        // A creation of its own in the directory, or its removal.
+        (7, _) if has_nested => {
+            files.remove("obs/c/meta");
+            let nested = dir(name).join("obs/c");
+            run(&hide_dir(disk, &nested, "c".as_ref())?)
+        }
+        (7 | 8, _) if !has_nested => {
+            files.insert("obs/c/meta".into(), bytes.clone());
+            run(&store.create(&format!("{name}/obs/c"), &bytes)?)
+        }
+        (7..=11, _) => {
             files.insert("state".into(), bytes.clone());
             run(&store.replace(name, &bytes))
         }
@@ -261,6 +272,25 @@ fn creations_appends_and_replacements_share_one_sync() {
     assert_eq!(store.syncs(), syncs + 1);
     let expected = files(&store);
     assert_eq!(files(&store.after_power_loss().0), expected);
+}
+
+/// Deleting one of 200 new consumers once synced them all, and took seconds.
+#[test]
+fn a_sync_in_a_new_directory_leaves_other_creations_in_it_to_the_journal() {
+    let [few, many] = [2, 50].map(|count| {
+        let (store, name) = (Store::new(1), |number| format!("S/obs/c{number}"));
+        for name in std::iter::once("S".to_owned()).chain((0..count).map(name)) {
+            run(&store.create(&name, b"meta").expect("made")).expect("synced");
+        }
+        let before = store.syncs();
+        store.disk.remove_dir_all(&dir(&name(0))).expect("there");
+        store.disk.sync_dir(&dir("S/obs")).expect("synced");
+        let (syncs, (store, _)) = (store.syncs() - before, store.after_power_loss());
+        assert!(store.files(&name(0)).is_empty());
+        (1..count).for_each(|number| assert_eq!(store.files(&name(number))["meta"], b"meta"));
+        syncs
+    });
+    assert_eq!(few, many);
 }
 
 #[test]

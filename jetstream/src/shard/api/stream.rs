@@ -106,7 +106,7 @@ pub(super) fn delete_message(
         true => store.remove(sequence),
         false => store.erase(sequence, &mut *random),
     };
-    let cost = entry.cost_of_change();
+    let cost = if body.no_erase { entry.cost_of_change() } else { entry.cost_of_erasure() };
     request.on_store(entry, cost, remove, cx, move |entry, request, removed, cx| {
         let deleted = entry.stream.end_delete(sequence, removed, cx.now);
         end_removal(entry, request, deleted.map(|()| Success { success: true }), cx)

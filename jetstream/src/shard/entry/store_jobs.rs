@@ -81,6 +81,13 @@ impl StreamEntry {
         self.cost_on(true, self.changes_slowly())
     }
 
+    /// The cost of an erasure. In files it waits for a checkpoint, which grows with the whole server:
+    /// as short jobs, one account's erasures could take all threads.
+    pub(crate) fn cost_of_erasure(&self) -> Cost {
+        let in_files = self.stream.config().storage == StorageType::File;
+        if in_files { Cost::Grows } else { self.cost_of_change() }
+    }
+
     /// Queues a job on a stream's store. `done` gets the result [`Moment::AfterFirstRound`], unless
     /// the stream was closed before the job ran. Returns false, and does nothing, if it is busy.
     pub(crate) fn spawn_on_store<T: Send + 'static>(

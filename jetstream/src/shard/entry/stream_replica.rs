@@ -194,7 +194,7 @@ impl StreamEntry {
     /// `is_slow`. The job reports its result with `event`.
     fn change_store<T: Send + 'static, R: 'static>(
         &mut self,
-        is_slow: bool,
+        (is_slow, cost): (bool, Cost),
         work: impl FnOnce(&mut dyn Store) -> T + Send + 'static,
         finish: impl FnOnce(&mut Stream, T, Timestamp) -> R + Send + 'static,
         event: fn(StreamId, R) -> ShardEvent,
@@ -204,7 +204,7 @@ impl StreamEntry {
             let changed = work(self.stream.store());
             return Poll::Ready(finish(&mut self.stream, changed, cx.now));
         }
-        self.spawn_on_store(self.cost_by_size(), work, cx, move |entry, changed, cx| {
+        self.spawn_on_store(cost, work, cx, move |entry, changed, cx| {
             cx.for_cluster.push(event(entry.id, finish(&mut entry.stream, changed, cx.now)));
             entry.pump_stream(cx);
         });
@@ -244,7 +244,8 @@ impl StreamEntry {
             }
             removed => Ok(stream.end_delete(sequence, removed, now).map(|()| 1)),
         };
-        self.change_store(is_stored && waits, remove, finish, ShardEvent::Removed, cx)
+        let cost = if erase { self.cost_of_erasure() } else { self.cost_by_size() };
+        self.change_store((is_stored && waits, cost), remove, finish, ShardEvent::Removed, cx)
     }
 
     /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. A job does slow removals;
@@ -261,7 +262,7 @@ impl StreamEntry {
         let finish = |stream: &mut Stream, state: StoreResult<_>, now| {
             state.map(|state| stream.follow_snapshot(&state, now))
         };
-        self.change_store(is_slow, remove, finish, ShardEvent::Followed, cx)
+        self.change_store((is_slow, self.cost_by_size()), remove, finish, ShardEvent::Followed, cx)
     }
 
     /// Has a stream's leader propose the limits of its configuration, unless the log has them.
@@ -313,7 +314,13 @@ impl StreamEntry {
         let finish = |stream: &mut Stream, (purged, request), now| {
             stream.purge_applied(request, purged, now).map(Ok).map_err(NotApplied::Failed)
         };
-        self.change_store(self.changes_slowly(), purge, finish, ShardEvent::Removed, cx)
+        self.change_store(
+            (self.changes_slowly(), self.cost_by_size()),
+            purge,
+            finish,
+            ShardEvent::Removed,
+            cx,
+        )
     }
 
     /// Returns the state of a stream for a snapshot, and starts a sync of its store. The snapshot may replace the

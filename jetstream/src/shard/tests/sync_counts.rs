@@ -91,6 +91,28 @@ fn an_erased_message_is_not_left_in_the_journal() {
     assert!(!journal_has(&disk, "a secret"));
 }
 
+/// They once took all threads of a shard, and other accounts' publishes waited for seconds.
+#[test]
+fn few_erasures_run_at_once() {
+    let (mut bench, _) = with_queue();
+    for n in 0..12 {
+        bench.create(&format!("S{n}"), "");
+        bench.request(&format!("S{n}"), "x");
+    }
+    for n in 0..12 {
+        let subject = format!("$JS.API.STREAM.MSG.DELETE.S{n}");
+        bench.publish_in("$G", &subject, "erased", "", r#"{"seq":1}"#);
+    }
+    let jobs: Vec<_> = std::iter::from_fn(|| bench.engine.next_job()).collect();
+    assert_eq!(jobs.len(), 2);
+    for job in jobs {
+        job.run();
+        bench.engine.finish(&job, bench.now, &mut bench.world);
+    }
+    bench.settle();
+    assert_eq!(bench.got("erased").len(), 12);
+}
+
 #[test]
 fn the_journal_of_an_encrypted_store_is_encrypted() {
     let (disk, mut settings) = (SimDisk::new(1), settings());

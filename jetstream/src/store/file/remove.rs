@@ -115,8 +115,8 @@ impl FileStore {
         self.tidy()?;
         self.sync_now()?;
         // The journal may have the message too.
-        let checkpoint = self.disk.journal().map_or(Ok(()), Journal::checkpoint);
-        checkpoint.map_err(|error| disk_error("sync", &self.paths.msgs, &error))?;
+        let scrubbed = self.disk.journal().map_or(Ok(()), Journal::scrub);
+        scrubbed.map_err(|error| disk_error("sync", &self.paths.msgs, &error))?;
         Ok(true)
     }
 

@@ -218,7 +218,9 @@ impl Faults {
             Fault::SlowDisk => {
                 cluster.transit().job_time.insert(server, Duration::from_millis(600));
             }
-            Fault::FullDisk => cluster.disk(server).fill_up(),
+            // The first server's journal still has room to give back.
+            Fault::FullDisk if server == 0 => cluster.disk(server).fill_up(),
+            Fault::FullDisk => cluster.synced_disk(server).fill_up(),
             Fault::WipedDisk => cluster.wipe(server),
             Fault::FlippedBit => {
                 let stream = ["LOG", "KV", "QUEUE"][self.random.below(3) as usize];
