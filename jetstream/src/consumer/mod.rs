@@ -179,6 +179,8 @@ pub struct Consumer {
     /// Pending messages on their way to the `dead_letter_subject`, if there is one.
     dead_letters: Option<Box<DeadLetters>>,
     num_pending: NumPending,
+    /// The driver must count anew, which is too slow to do inline. In [`NumPending`] it would take a word.
+    is_count_stale: bool,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
 
@@ -276,6 +278,7 @@ impl Consumer {
             index_state: IndexState::Current,
             dead_letters: None,
             num_pending: NumPending::default(),
+            is_count_stale: false,
             last_delivery: None,
             last_ack: None,
             mode,

@@ -65,8 +65,6 @@ pub(super) struct NumPending {
     count: i64,
     /// The last sequence included in the last full count.
     counted_through: StreamSequence,
-    /// The driver must count anew, which is too slow to do inline.
-    is_stale: bool,
     /// A count computed in advance for the update or reset that is running.
     prepared: Option<Box<Counted>>,
 }
@@ -107,13 +105,12 @@ impl Consumer {
     /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before anything else happens
     /// to the consumer or its stream.
     pub fn needs_task(&self) -> bool {
-        (self.num_pending.is_stale || self.index_state == IndexState::Wanted) && !self.closed
+        (self.is_count_stale || self.index_state == IndexState::Wanted) && !self.closed
     }
 
     /// The count that the driver should run, if any.
     pub fn wanted_count(&self) -> Option<Count> {
-        (self.num_pending.is_stale && !self.closed)
-            .then(|| self.count_from(self.progress.next_stream))
+        (self.is_count_stale && !self.closed).then(|| self.count_from(self.progress.next_stream))
     }
 
     /// Applies the result of [`Consumer::wanted_count`], unless the consumer wants another by now.
@@ -124,7 +121,7 @@ impl Consumer {
     }
 
     fn set_count(&mut self, counted: Counted) {
-        self.num_pending.is_stale = false;
+        self.is_count_stale = false;
         self.set_pending(counted.pending);
     }
 
@@ -171,7 +168,7 @@ impl Consumer {
             let counted = Counted::clone(prepared);
             self.set_count(counted);
         } else if count.takes_long(turn.store) {
-            self.num_pending.is_stale = true;
+            self.is_count_stale = true;
         } else {
             self.count_pending(turn);
         }
