@@ -41,7 +41,7 @@ pub(super) struct SystemThread<'a> {
     pub others: RemoteServers,
     /// The requests of other threads that wait for replies.
     pub requests: OutgoingRequests,
-    /// This server has announced lame duck mode.
+    /// This server has announced lame duck mode or its shutdown.
     leaving: bool,
 }
 
@@ -240,6 +240,8 @@ impl SystemThread<'_> {
             }
             Command::Shutdown(done) => {
                 self.announce("SHUTDOWN");
+                // Statistics after this event would make the others count this server again.
+                self.leaving = true;
                 self.context.publisher.hand_over();
                 drop(done);
             }
