@@ -2,7 +2,7 @@
 //!
 //! The streams are spread over shards, each an engine ([`jetstream::shard::Shard`]) with an inbox and a
 //! worker. What a shard's streams and consumers subscribe to arrives in its inbox; the worker hands all of it to
-//! the engine, commits once, and sends what the engine says: one sync a stream for everything that was queued.
+//! the engine, commits once, and sends what the engine says: the streams share a sync for all that was queued.
 //! Other threads ask the workers by [`Handle::ask`] and [`Handle::call_all`], and read counters that these keep.
 
 mod accounts;

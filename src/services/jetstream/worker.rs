@@ -63,7 +63,7 @@ const HOLD: Duration = Duration::from_millis(10);
 const HOLD_CHECK: Duration = Duration::from_millis(1);
 /// Most threads that take turns at one shard. All but one can wait for the disk at the same time: syncs of
 /// different streams share the journal's commit. A shard starts with one, and gets another whenever its last free
-/// thread takes a job. The engine runs at most nine jobs other than syncs at once.
+/// thread takes a job. The engine runs at most nine jobs other than syncs and short ones at once.
 const THREADS: usize = 12;
 
 /// Randomness of the system.
