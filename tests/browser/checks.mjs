@@ -40,7 +40,9 @@ function start(config) {
     const timer = setTimeout(() => reject(new Error(`no start:\n${log}`)), DEADLINE_MS);
     server.stderr.on("data", (chunk) => {
       log += chunk;
-      if (!log.includes("Server is ready")) return;
+      // As in the reference, the line of the leafnode port comes after that of readiness.
+      const last = /leafnodes \{ listen/.test(config) ? "Listening for leafnode connections" : "Server is ready";
+      if (!new RegExp(`${last}.*\\n`).test(log)) return;
       clearTimeout(timer);
       const port = (what) =>
         Number(log.match(new RegExp(`${what} on (?:wss?://)?127\\.0\\.0\\.1:(\\d+)`))?.[1]);
