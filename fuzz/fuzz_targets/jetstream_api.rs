@@ -10,7 +10,7 @@ use jetstream::consumer::AckFormat;
 use jetstream::disk::{SharedDisk, SimDisk};
 use jetstream::shard::accounts::usage;
 use jetstream::shard::{
-    AccountSpec, ClientId, Commit, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Secrets,
+    AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Secrets,
     Settings, Shard, Target, Tiers, Totals, Watcher,
 };
 use jetstream::store::RandomSource;
@@ -86,7 +86,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
         max_store: 1 << 20,
         domain: None,
         strict: true,
-        commit: Commit::Durable,
+        guarantees: Default::default(),
         keys: None,
         server_name: "server".to_owned(),
         server_id: "ID".to_owned(),

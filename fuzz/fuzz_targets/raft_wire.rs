@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use cluster::raft::types::{
-    AppendEntry, AppendEntryResponse, HardState, PeerState, Record, Snapshot, VoteRequest,
-    VoteResponse,
+    AppendEntry, AppendEntryResponse, Extension, HardState, PeerState, Record, Snapshot,
+    VoteRequest, VoteResponse,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -24,6 +24,9 @@ fuzz_target!(|data: &[u8]| {
         assert_eq!(record.bytes(), Ok(&message));
     }
     if let Ok(read) = VoteRequest::decode(data) {
+        assert_eq!(read.encode(), data);
+    }
+    if let Ok(read) = Extension::decode(data) {
         assert_eq!(read.encode(), data);
     }
     if let Ok(read) = VoteResponse::decode(data) {

@@ -9,6 +9,7 @@ pub mod config;
 pub mod consumer;
 pub mod disk;
 pub mod gojson;
+pub mod guarantees;
 pub mod headers;
 pub mod metadata;
 mod overlaps;

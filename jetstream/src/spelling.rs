@@ -3,12 +3,15 @@
 use crate::consumer::config::extensions::{
     DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES,
 };
+use crate::guarantees::{READ_CONSISTENCY, SYNC_INTERVAL};
 use crate::rate_limit::{BYTES_KEY, MESSAGES_KEY};
 
 /// The extensions in a consumer's metadata.
 pub const CONSUMER_KEYS: &[&str] =
     &[DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES];
-/// The extensions in a stream's metadata and in the tags of a JWT.
+/// The extensions in a stream's metadata.
+pub const STREAM_KEYS: &[&str] = &[MESSAGES_KEY, BYTES_KEY, SYNC_INTERVAL, READ_CONSISTENCY];
+/// The extensions in the tags of a JWT.
 pub const RATE_LIMIT_KEYS: &[&str] = &[MESSAGES_KEY, BYTES_KEY];
 
 /// Describes the first of `keys` that resembles an extension but is none of `effective`. Metadata and tags may
@@ -20,13 +23,15 @@ pub fn mistaken_extension<'k>(
     /// A request can have tens of thousands.
     const MAX_KEYS: usize = 64;
     keys.take(MAX_KEYS).filter(|key| !effective.contains(key)).find_map(|key| {
-        let meant = nearest(key, CONSUMER_KEYS.iter().chain(RATE_LIMIT_KEYS).copied())?;
+        let meant = nearest(key, CONSUMER_KEYS.iter().chain(STREAM_KEYS).copied())?;
         let advice = if effective.contains(&meant) {
             format!("did you mean {meant:?}?")
         } else if CONSUMER_KEYS.contains(&meant) {
             format!("{meant:?} is for consumers")
-        } else {
+        } else if RATE_LIMIT_KEYS.contains(&meant) {
             format!("{meant:?} is for streams, users and accounts")
+        } else {
+            format!("{meant:?} is for streams")
         };
         Some(format!("{key:?} has no effect: {advice}"))
     })
@@ -77,7 +82,7 @@ mod tests {
 
     #[test]
     fn keys_that_resemble_an_extension_are_described_and_others_are_not() {
-        let (consumer, stream) = (CONSUMER_KEYS, RATE_LIMIT_KEYS);
+        let (consumer, stream) = (CONSUMER_KEYS, STREAM_KEYS);
         for (key, effective, advice) in [
             ("dead_leter_subject", consumer, Some(r#"did you mean "dead_letter_subject"?"#)),
             ("Dead-Letter-Subject", consumer, Some(r#"did you mean "dead_letter_subject"?"#)),

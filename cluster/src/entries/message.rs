@@ -24,6 +24,7 @@ pub const MESSAGE_COMPRESSED: u8 = 14;
 
 /// Messages of more bytes are compressed if that makes them shorter.
 const COMPRESS_ABOVE: usize = 8 << 10;
+const SAMPLE_BYTES: usize = 1 << 10;
 /// The longest message that is unpacked: payloads have at most 64 MiB.
 const MAX_UNPACKED: usize = 80 << 20;
 const FROM_MIRROR: u64 = 1;
@@ -78,7 +79,7 @@ pub fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(), Malf
     } else {
         put_uvarint(out, flags);
     }
-    if size > COMPRESS_ABOVE {
+    if size > COMPRESS_ABOVE && is_compressible(payload) {
         let body = out.get(start + 1..).unwrap_or_default();
         let packed = minlz::encode(body);
         if packed.len() < body.len() {
@@ -88,6 +89,12 @@ pub fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(), Malf
         }
     }
     Ok(())
+}
+
+/// Judges by a sample from the middle: large payloads are often compressed or encrypted already.
+fn is_compressible(payload: &[u8]) -> bool {
+    let sample = payload.get(payload.len() / 2..).and_then(|rest| rest.get(..SAMPLE_BYTES));
+    sample.is_none_or(|sample| minlz::encode(sample).len() < SAMPLE_BYTES)
 }
 
 /// Decodes the message that follows an operation code.

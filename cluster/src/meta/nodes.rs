@@ -68,6 +68,8 @@ pub struct Node {
     pub jetstream: bool,
     /// Its statistics say that it cannot follow `cluster_traffic: owner`.
     pub needs_system_account: bool,
+    /// Its statistics show that it lacks our extensions of RAFT, as a Go server does.
+    pub is_reference: bool,
     /// Its capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
     /// Whether it is online.
@@ -103,6 +105,7 @@ impl Node {
             tags: server.tags.into_iter().flatten().map(|tag| tag.to_lowercase()).collect(),
             jetstream: server.jetstream || server.flags & RUNS_JETSTREAM != 0,
             needs_system_account: server.flags & FOLLOWS_CLUSTER_TRAFFIC == 0,
+            is_reference: !statsz.raft_extensions,
             room: running.config.zip(running.stats),
             online: true,
             seen: now,
@@ -161,6 +164,7 @@ struct Server {
 struct Statistics {
     start: Option<DateTime>,
     jetstream: Option<Running>,
+    raft_extensions: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -202,6 +206,14 @@ impl Nodes {
     /// Whether such a server has or will get a replica of the group.
     pub(crate) fn has_old_peer(&self, group: &Group) -> bool {
         group.peers.iter().chain(group.target(0)).any(|peer| self.is_old(*peer))
+    }
+
+    /// The Go servers that run JetStream.
+    pub fn references(&self) -> BTreeSet<PeerId> {
+        self.iter()
+            .filter(|(_, node)| node.is_reference && node.jetstream)
+            .map(|(peer, _)| peer)
+            .collect()
     }
 
     /// Whether a server is online.

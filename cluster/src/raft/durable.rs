@@ -3,9 +3,7 @@
 //! Votes and confirmations must survive a power loss. They can be built only from a [`Durable`] value, which only
 //! [`LogView`](super::log_view::LogView) creates, from writes that the log has reported as synced.
 
-use super::types::{
-    AppendEntryResponse, HardState, PeerId, Position, Term, VoteRequest, VoteResponse,
-};
+use super::types::{AppendEntryResponse, HardState, PeerId, Position, Term, VoteResponse};
 
 /// A value that is on the disk.
 #[derive(Clone, Copy, Debug)]
@@ -23,12 +21,6 @@ impl<T: Copy> Durable<T> {
 }
 
 impl Durable<HardState> {
-    /// Asks for votes. The candidate's own vote is the promise.
-    pub(super) fn request(self, candidate: PeerId, last: Position) -> VoteRequest {
-        debug_assert_eq!(self.0.vote, Some(candidate));
-        VoteRequest { term: self.0.term, last, candidate }
-    }
-
     /// Gives the vote.
     pub(super) fn grant(self, voter: PeerId, empty: bool) -> VoteResponse {
         debug_assert!(self.0.vote.is_some());

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::quiescence::Liveness;
 use super::types::{
-    AppendEntryResponse, Inbox, Index, LogEvent, LogRead, LogWrite, PeerId, Position, Record,
-    Snapshot, Term, VoteRequest, VoteResponse,
+    AppendEntryResponse, Extension, Inbox, Index, LogEvent, LogRead, LogWrite, PeerId, Position,
+    Record, Snapshot, Term, VoteRequest, VoteResponse,
 };
 
 /// Monotonic time since an arbitrary origin.
@@ -50,6 +51,16 @@ pub enum Incoming {
     },
     /// From `$NRG.RP.<group>`, which only a leader listens on.
     Removal(PeerId),
+    /// From `$NRG.V.<group>` or one of the two inboxes.
+    Extension {
+        /// The message.
+        message: Extension,
+        /// Where a reply goes.
+        reply: Inbox,
+        /// For the two kinds that name the sender's shard: the driver's record of it. Without one,
+        /// the group stays awake.
+        shard: Option<Liveness>,
+    },
 }
 
 /// An event for the engine. Requests, such as proposals, are separate methods.
@@ -106,6 +117,15 @@ pub enum Outgoing {
     },
     /// An empty message that acknowledges a forwarded proposal.
     Taken(Inbox),
+    /// To `$NRG.V.<group>`, or to a member's inbox.
+    Extension {
+        /// The inbox; the whole group without one.
+        to: Option<Inbox>,
+        /// The message.
+        message: Extension,
+        /// Where replies go.
+        reply: Inbox,
+    },
 }
 
 /// An event for the layer above.

@@ -2,6 +2,10 @@
 //!
 //! Unlike in the reference, a candidate repeats its request within the term, and a term that can no longer be won
 //! is given up at once, so that a lost message or a split vote costs less than a second.
+//!
+//! Before a member raises its term, a majority must tell it that they have no leader either: the pre-vote of Ongaro's
+//! thesis, section 9.6. So a server that returns from a partition or a pause deposes nobody. Logs are compared only in
+//! the election itself, whose requests also tell damaged members what the others have.
 
 use super::durable::{Durable, refuse};
 use super::effects::{Effects, Event, Notice, Outgoing, Time};
@@ -10,7 +14,10 @@ use super::error::RaftError;
 use super::follower::Follower;
 use super::parameters::Safeguard;
 use super::quorum::{Outcome, Tally, Vote};
-use super::types::{HardState, Inbox, PeerId, Position, Term, VoteRequest, VoteResponse};
+use super::types::{
+    Extension, ExtensionKind, HardState, Inbox, Index, PeerId, Position, Term, VoteRequest,
+    VoteResponse,
+};
 
 /// A server outside the group campaigns once it has refused candidates for so many terms. One lost election does
 /// not show that the members need it.
@@ -19,7 +26,16 @@ const REFUSED_TERMS: u64 = 2;
 /// The state of a candidate.
 pub(super) struct Candidate {
     votes: Tally,
-    /// When the request is repeated. `Time::MAX` until the candidate's own vote is durable.
+    /// The candidate's own vote is durable. It cannot win before.
+    is_saved: bool,
+    /// When the request is repeated. `Time::MAX` until it may be sent.
+    pub(super) repeat_due: Time,
+}
+
+/// A follower's question whether the others have a leader.
+pub(super) struct PreVote {
+    /// The members that have none.
+    granted: Vec<PeerId>,
     pub(super) repeat_due: Time,
 }
 
@@ -134,12 +150,101 @@ impl Raft {
     pub(super) fn campaign_if_allowed(&mut self, now: Time, effects: &mut Effects) {
         if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
+            if !self.has_live_leader(now) {
+                self.call_leader(effects);
+            }
         } else if !self.is_needed_as_candidate() {
             self.become_follower(now, effects);
             self.election_due = now + self.parameters.election_timeout.0;
+            self.call_leader(effects);
+        } else if self.needs_pre_vote() {
+            self.start_pre_vote(now, effects);
         } else {
             self.start_campaign(now, effects);
         }
+    }
+
+    /// Go servers would not reply. A successor is meant to depose its leader, and the first term deposes none.
+    fn needs_pre_vote(&self) -> bool {
+        self.has_extensions
+            && !self.transfer
+            && self.rescue.is_none()
+            && self.hard_state.term > Term(0)
+    }
+
+    /// Whether this member leads a quorum, or has lately heard from a leader.
+    pub fn has_live_leader(&self, now: Time) -> bool {
+        match &self.role {
+            Role::Leader(_) => !self.is_isolated_leader(now),
+            Role::Follower(follower) => {
+                follower.leader_seen().is_some_and(|seen| now < seen + self.parameters.silence())
+                    && follower.leader_shard().is_none_or(|shard| shard.last_seen().is_some())
+            }
+            Role::Candidate(_) | Role::Closed => false,
+        }
+    }
+
+    fn start_pre_vote(&mut self, now: Time, effects: &mut Effects) {
+        self.become_follower(now, effects);
+        self.election_due = now + self.random.between(self.parameters.election_timeout);
+        if let Role::Follower(follower) = &mut self.role {
+            follower.pre_vote = Some(PreVote { granted: Vec::new(), repeat_due: now });
+        }
+        self.request_pre_votes(now, effects);
+        self.count_pre_vote(self.id, now, effects);
+    }
+
+    pub(super) fn request_pre_votes(&mut self, now: Time, effects: &mut Effects) {
+        let Role::Follower(Follower { pre_vote: Some(pre_vote), .. }) = &mut self.role else {
+            return;
+        };
+        if pre_vote.repeat_due > now {
+            return;
+        }
+        pre_vote.repeat_due = now + self.parameters.vote_repeat;
+        if self.has_extensions {
+            self.send_extension(None, ExtensionKind::PreVote, (0, Index(0)), effects);
+        } else {
+            // A member has turned out to be a Go server.
+            self.campaign_if_allowed(now, effects);
+        }
+    }
+
+    /// Changes neither term nor vote.
+    pub(super) fn on_pre_vote(&mut self, reply: Inbox, now: Time, effects: &mut Effects) {
+        if !self.has_live_leader(now) {
+            self.send_extension(Some(reply), ExtensionKind::PreVoteGrant, (0, Index(0)), effects);
+        }
+        self.wake_as_leader(now);
+    }
+
+    pub(super) fn on_pre_vote_grant(&mut self, grant: Extension, now: Time, effects: &mut Effects) {
+        let Role::Follower(follower) = &mut self.role else { return };
+        let Some(pre_vote) = follower.pre_vote.take() else { return };
+        if grant.term > self.hard_state.term && self.plausible(grant.term, effects) {
+            self.adopt_term(grant.term, now, effects);
+        }
+        if let Role::Follower(follower) = &mut self.role {
+            follower.pre_vote = Some(pre_vote);
+        }
+        self.count_pre_vote(grant.from, now, effects);
+    }
+
+    fn count_pre_vote(&mut self, voter: PeerId, now: Time, effects: &mut Effects) {
+        let (counts, quorum) = (self.may_vote(voter), self.quorum());
+        let Role::Follower(Follower { pre_vote: Some(pre_vote), .. }) = &mut self.role else {
+            return;
+        };
+        if counts && !pre_vote.granted.contains(&voter) {
+            pre_vote.granted.push(voter);
+        }
+        if pre_vote.granted.len() >= quorum && !self.observer {
+            self.start_campaign(now, effects);
+        }
+    }
+
+    fn may_vote(&self, voter: PeerId) -> bool {
+        self.members.contains(voter) || self.members.incomplete()
     }
 
     /// Whether this server is a member, or the group may not get a leader without it. A server outside the group
@@ -161,13 +266,17 @@ impl Raft {
         self.become_follower(now, effects);
         self.refusing_since = None;
         self.overrun = false;
-        self.role = Role::Candidate(Candidate { votes: Tally::default(), repeat_due: Time::MAX });
+        // A client waits for a new group's first leader, so its voters sync at the same time as the candidate.
+        let repeat_due = if self.initializing { now } else { Time::MAX };
+        self.role =
+            Role::Candidate(Candidate { votes: Tally::default(), is_saved: false, repeat_due });
         self.election_due = now + self.random.between(self.parameters.election_timeout);
         let term = Term(self.hard_state.term.0.saturating_add(1));
         self.set_hard_state(HardState { term, vote: Some(self.id) }, effects);
         if !self.guards(Safeguard::VotesAreSaved) {
             self.vote_saved(now, effects);
         }
+        self.request_votes(now, effects);
     }
 
     /// Sends the vote or vote request that waited for term and vote to become durable.
@@ -178,11 +287,12 @@ impl Raft {
             effects.messages.push(Outgoing::VoteResponse { to, response });
         }
         if let Role::Candidate(candidate) = &mut self.role
-            && candidate.repeat_due == Time::MAX
+            && !std::mem::replace(&mut candidate.is_saved, true)
         {
             candidate.repeat_due = now;
             self.request_votes(now, effects);
             self.count_own_vote(now, effects);
+            self.decide(now, effects);
         }
     }
 
@@ -192,7 +302,7 @@ impl Raft {
         let Role::Candidate(candidate) = &self.role else { return };
         let voters: Vec<PeerId> = candidate.votes.granted().collect();
         let may_vote = self.rescue.is_some() || self.is_best_log(self.log.last(), &voters);
-        if candidate.repeat_due != Time::MAX && may_vote {
+        if candidate.is_saved && may_vote {
             let is_empty = self.recovery.is_some() || self.votes_empty();
             self.count(self.id, if is_empty { Vote::Empty } else { Vote::Full }, now, effects);
         }
@@ -207,12 +317,12 @@ impl Raft {
     }
 
     pub(super) fn request_votes(&mut self, now: Time, effects: &mut Effects) {
-        let (last, reply, saved) = (self.log.last(), self.vote_inbox.clone(), self.saved_vote());
-        if let (Role::Candidate(candidate), Some(saved)) = (&mut self.role, saved)
+        let (last, reply) = (self.log.last(), self.vote_inbox.clone());
+        if let Role::Candidate(candidate) = &mut self.role
             && candidate.repeat_due <= now
         {
             candidate.repeat_due = now + self.parameters.vote_repeat;
-            let request = saved.request(self.id, last);
+            let request = VoteRequest { term: self.hard_state.term, last, candidate: self.id };
             effects.messages.push(Outgoing::VoteRequest { request, reply });
         }
     }
@@ -244,6 +354,7 @@ impl Raft {
         if request.term > self.hard_state.term {
             self.adopt_term(request.term, now, effects);
         }
+        self.wake_as_leader(now);
         if !self.may_vote_for(&request) {
             // The candidate asks again.
             return;
@@ -297,12 +408,18 @@ impl Raft {
     }
 
     fn count(&mut self, voter: PeerId, vote: Vote, now: Time, effects: &mut Effects) {
-        let counts = self.members.contains(voter) || self.members.incomplete();
-        let Role::Candidate(candidate) = &mut self.role else { return };
-        if !counts {
-            return;
+        if self.may_vote(voter)
+            && let Role::Candidate(candidate) = &mut self.role
+        {
+            candidate.votes.take(voter, vote);
+            self.decide(now, effects);
         }
-        candidate.votes.take(voter, vote);
+    }
+
+    fn decide(&mut self, now: Time, effects: &mut Effects) {
+        let Role::Candidate(candidate @ Candidate { is_saved: true, .. }) = &self.role else {
+            return;
+        };
         let members = self.members.current().cluster_size as usize;
         // The rescue quorum counts empty votes too, provided that this member has a log to save.
         let rescued = self.rescue.is_some_and(|(quorum, _)| {

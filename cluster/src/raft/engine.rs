@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::effects::{Effects, Event, Incoming, Input, Notice, Time};
+use super::effects::{Effects, Event, Incoming, Input, Notice, Outgoing, Time};
 use super::election::Candidate;
 use super::error::RaftError;
 use super::follower::Follower;
@@ -15,10 +15,12 @@ use super::leader::Leader;
 use super::log_view::LogView;
 use super::members::Members;
 use super::parameters::{Config, Parameters, Safeguard};
+use super::quiescence::Liveness;
+use super::reads::Reads;
 use super::recovery::Recovery;
 use super::types::{
-    Condition, Damage, HardState, Inbox, Index, LogEvent, LogWrite, PeerId, PeerState, Position,
-    Recovered, Snapshot, Term,
+    Condition, Damage, Extension, ExtensionKind, HardState, Inbox, Index, LogEvent, LogWrite,
+    PeerId, PeerState, Position, Recovered, Snapshot, Term,
 };
 use jetstream::util::random::Random;
 
@@ -38,6 +40,10 @@ pub struct Raft {
     pub(super) id: PeerId,
     group: u64,
     pub(super) managed: bool,
+    /// See [`Raft::set_extensions`].
+    pub(super) has_extensions: bool,
+    /// See [`Config::shard`].
+    pub(super) shard: u64,
     pub(super) parameters: Parameters,
     pub(super) random: Random,
     #[cfg(any(test, feature = "simulation"))]
@@ -49,6 +55,8 @@ pub struct Raft {
     pub(super) commit: Index,
     pub(super) applied: Index,
     pub(super) role: Role,
+    /// Absent until the first read: most groups never have one.
+    pub(super) reads: Option<Box<Reads>>,
 
     /// When a follower or candidate campaigns.
     pub(super) election_due: Time,
@@ -126,6 +134,8 @@ impl Raft {
             id: config.id,
             group: config.group,
             managed: config.managed,
+            has_extensions: config.has_extensions,
+            shard: config.shard,
             parameters: config.parameters,
             random,
             #[cfg(any(test, feature = "simulation"))]
@@ -136,6 +146,7 @@ impl Raft {
             commit: recovered.snapshot.index,
             applied: recovered.snapshot.index,
             role: Role::Follower(Follower::default()),
+            reads: None,
             election_due: Time::ZERO,
             observer: config.joining && is_empty,
             campaigns_unapplied: false,
@@ -169,6 +180,7 @@ impl Raft {
             raft.check_recovery(now, effects);
         }
         raft.election_due = now + raft.first_election();
+        raft.call_leader(effects);
         raft.check_in_debug_builds();
         raft
     }
@@ -184,7 +196,7 @@ impl Raft {
             Input::Log(LogEvent::Synced(write)) => {
                 let landed = self.log.synced(write);
                 for (inbox, last) in landed.responses {
-                    self.confirm(inbox, last, effects);
+                    self.confirm(inbox, last, now, effects);
                 }
                 if landed.hard_state {
                     self.vote_saved(now, effects);
@@ -199,6 +211,7 @@ impl Raft {
             Input::Applied(index) => {
                 self.applied = self.applied.max(index.min(self.commit));
                 self.on_applied(effects);
+                self.release_reads();
             }
             Input::Unreachable(peer) => self.on_unreachable(peer, now, effects),
         }
@@ -208,6 +221,7 @@ impl Raft {
     /// The latest time at which to call [`Raft::step`] with [`Input::Time`].
     pub fn deadline(&self) -> Time {
         let role = match &self.role {
+            Role::Follower(follower) if follower.leader_shard().is_some() => Time::MAX,
             Role::Follower(follower) => self.election_due.min(follower.deadline(&self.parameters)),
             Role::Candidate(candidate) => self.election_due.min(candidate.repeat_due),
             Role::Leader(leader) => leader.deadline(),
@@ -215,7 +229,7 @@ impl Raft {
         };
         let recovery = self.recovery.as_ref().map_or(Time::MAX, |recovery| recovery.inquiry_due);
         let rescue = self.rescue.map_or(Time::MAX, |(_, end)| end);
-        role.min(recovery).min(rescue)
+        role.min(recovery).min(rescue).min(self.reads_due())
     }
 
     /// Compacts the log up to `index` into a snapshot. `index` must be the last entry that `data` includes.
@@ -246,6 +260,11 @@ impl Raft {
         self.admitted.insert(peer);
     }
 
+    /// Sets whether the group may use [`Extension`]s: no member is known to be a Go server.
+    pub fn set_extensions(&mut self, has_extensions: bool) {
+        self.has_extensions = has_extensions;
+    }
+
     /// Sets whether the member is an observer, which never campaigns.
     pub fn set_observer(&mut self, observer: bool, now: Time) {
         if self.observer && !observer {
@@ -257,7 +276,8 @@ impl Raft {
 
     /// Makes new inboxes: the group's traffic has moved to another account. Requests under way are
     /// lost.
-    pub fn transport_changed(&mut self, effects: &mut Effects) {
+    pub fn transport_changed(&mut self, now: Time, effects: &mut Effects) {
+        self.end_quiescence(now);
         if let Role::Follower(follower) = &mut self.role {
             follower.stop_catch_up(effects);
         }
@@ -266,6 +286,7 @@ impl Raft {
             effects.events.push(Event::Unsubscribe(old));
             effects.events.push(Event::Subscribe(at.clone()));
         }
+        self.call_leader(effects);
     }
 
     /// Stops the member. The driver may restart it from disk.
@@ -435,7 +456,46 @@ impl Raft {
                 // The reference also ignores a refused removal silently.
                 let _refused = self.remove_peer(peer, now, effects);
             }
+            Incoming::Extension { message, reply, shard } => {
+                self.on_extension(message, reply, shard, now, effects);
+            }
         }
+    }
+
+    fn on_extension(
+        &mut self,
+        message: Extension,
+        reply: Inbox,
+        shard: Option<Liveness>,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        if message.from == self.id {
+            return effects.notice(Notice::SameId);
+        }
+        match message.kind {
+            ExtensionKind::PreVote => self.on_pre_vote(reply, now, effects),
+            ExtensionKind::PreVoteGrant => self.on_pre_vote_grant(message, now, effects),
+            ExtensionKind::Probe => self.on_probe(message, reply, effects),
+            ExtensionKind::ProbeReply => self.on_probe_reply(message, effects),
+            ExtensionKind::ReadRequest => self.on_read_request(message, reply, now, effects),
+            ExtensionKind::ReadReply => self.confirm_reads(message.id, message.index),
+            ExtensionKind::Quiesce => self.on_quiesce(message, reply, shard, now, effects),
+            ExtensionKind::Quiesced => self.on_quiesced(message, shard, now),
+            ExtensionKind::Wake => self.on_wake(now, effects),
+        }
+    }
+
+    /// Sends an extension to one member's inbox, or to all.
+    pub(super) fn send_extension(
+        &self,
+        to: Option<Inbox>,
+        kind: ExtensionKind,
+        (id, index): (u64, Index),
+        effects: &mut Effects,
+    ) {
+        let message = Extension { kind, from: self.id, term: self.hard_state.term, id, index };
+        effects.messages.push(Outgoing::Extension { to, message, reply: self.vote_inbox.clone() });
     }
 
     fn on_time(&mut self, now: Time, effects: &mut Effects) {
@@ -445,12 +505,17 @@ impl Raft {
         if self.recovery.as_ref().is_some_and(|recovery| recovery.inquiry_due <= now) {
             self.inquire(now, effects);
         }
+        self.advance_reads(now, effects);
         match &self.role {
+            _ if self.is_quiescent() => {}
             Role::Leader(_) => self.lead(now, effects),
             Role::Follower(_) | Role::Candidate(_) if self.election_due <= now => {
                 self.campaign_if_allowed(now, effects);
             }
-            Role::Follower(_) => self.look_for_missing_entries(now, effects),
+            Role::Follower(_) => {
+                self.request_pre_votes(now, effects);
+                self.look_for_missing_entries(now, effects);
+            }
             Role::Candidate(_) => self.request_votes(now, effects),
             Role::Closed => {}
         }
@@ -482,7 +547,7 @@ impl Raft {
 
     /// Becomes a follower without a leader.
     pub(super) fn become_follower(&mut self, now: Time, effects: &mut Effects) {
-        let known = self.leader();
+        let (known, had_timer) = (self.leader(), !self.is_quiescent());
         match &mut self.role {
             Role::Follower(follower) => follower.stop_catch_up(effects),
             Role::Leader(Leader { announced: true, .. }) => {
@@ -491,7 +556,7 @@ impl Raft {
             Role::Leader(_) | Role::Candidate(_) => {}
             Role::Closed => return,
         }
-        if !matches!(self.role, Role::Follower(_)) {
+        if !(matches!(self.role, Role::Follower(_)) && had_timer) {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
         }
         self.transfer = false;

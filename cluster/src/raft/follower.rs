@@ -9,9 +9,11 @@ use std::sync::Arc;
 
 use super::durable::{Durable, decline};
 use super::effects::{Effects, Event, Notice, Outgoing, Time};
+use super::election::PreVote;
 use super::engine::{Raft, Role, inbox};
 use super::members::peer_of;
 use super::parameters::{Parameters, Safeguard};
+use super::quiescence::Liveness;
 use super::recovery::AS_FOLLOWER;
 use super::types::{
     AppendEntry, EntryKind, Inbox, Index, PeerId, PeerState, Position, Record, Snapshot, Term,
@@ -20,7 +22,7 @@ use super::types::{
 /// No log gets this far; a corrupt message may claim it.
 const INDEX_END: Index = Index(1 << 62);
 
-/// The state of a follower. Without a leader, the other fields are empty.
+/// The state of a follower. Without a leader, the other fields but `pre_vote` are empty.
 #[derive(Default)]
 pub(super) struct Follower {
     leader: Option<KnownLeader>,
@@ -33,12 +35,17 @@ pub(super) struct Follower {
     gap: Option<(Index, Time)>,
     /// The leader's log contradicts an entry committed here, and this has been reported.
     diverged: bool,
+    /// The last confirmation, and when it was sent.
+    confirmed: Option<(Position, Time)>,
+    pub(super) pre_vote: Option<PreVote>,
 }
 
 struct KnownLeader {
     id: PeerId,
     reply: Inbox,
     last_seen: Time,
+    /// While this member is quiescent: the leader's shard, whose heartbeats stand for the leader's.
+    shard: Option<Liveness>,
 }
 
 struct Ahead {
@@ -64,14 +71,25 @@ impl Follower {
     }
 
     pub(super) fn current(&self, now: Time, seen_within: Time) -> bool {
-        let last_seen =
-            self.leader.as_ref().is_none_or(|leader| now <= leader.last_seen + seen_within);
+        let last_seen = self.leader_seen().is_none_or(|seen| now <= seen + seen_within);
         let lacks = self.catch_up.is_some() || self.gap.is_some() || !self.ahead.is_empty();
         last_seen && !lacks && !self.diverged
     }
 
     pub(super) fn leader_seen(&self) -> Option<Time> {
-        self.leader.as_ref().map(|leader| leader.last_seen)
+        self.leader.as_ref().map(|leader| Liveness::latest(&leader.shard, leader.last_seen))
+    }
+
+    pub(super) fn leader_shard(&self) -> Option<&Liveness> {
+        self.leader.as_ref()?.shard.as_ref()
+    }
+
+    /// Begins or ends quiescence.
+    pub(super) fn set_leader_shard(&mut self, shard: Option<Liveness>) {
+        if let Some(leader) = &mut self.leader {
+            leader.last_seen = Liveness::latest(&leader.shard, leader.last_seen);
+            leader.shard = shard;
+        }
     }
 
     pub(super) fn is_catching_up(&self) -> bool {
@@ -84,6 +102,7 @@ impl Follower {
 
     pub(super) fn deadline(&self, parameters: &Parameters) -> Time {
         let gap = self.gap.map_or(Time::MAX, |(_, due)| due);
+        let gap = self.pre_vote.as_ref().map_or(gap, |pre_vote| gap.min(pre_vote.repeat_due));
         self.catch_up.as_ref().map_or(gap, |catch_up| gap.min(catch_up.stalled_at(parameters)))
     }
 
@@ -157,6 +176,7 @@ impl Raft {
             return;
         }
         if term < self.hard_state.term || term == Term(0) {
+            self.wake_as_leader(now);
             // Also the reply to a damaged member's inquiry.
             if let Some(to) = reply.filter(|_| !caught_up) {
                 let response = decline(self.seen(), self.id);
@@ -218,8 +238,10 @@ impl Raft {
             self.campaigns_unapplied = false;
             self.refusing_since = None;
             effects.events.push(Event::Leader(Some(id)));
+            self.reads.iter_mut().for_each(|reads| reads.retry_now());
         }
-        follower.leader = Some(KnownLeader { id, reply: reply.clone(), last_seen: now });
+        follower.leader =
+            Some(KnownLeader { id, reply: reply.clone(), last_seen: now, shard: None });
         if !self.transfer {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
         }
@@ -285,12 +307,22 @@ impl Raft {
             effects.notice(Notice::CaughtUp(end));
         }
         if record.entry.entries.is_empty()
+            && !self.has_just_confirmed(now)
             && let Some(reply) = reply
         {
             // Answer heartbeats at once with the durable position, so that a slow disk does not look like a dead
             // server.
-            self.confirm(reply, self.log.durable_last(), effects);
+            self.confirm(reply, self.log.durable_last(), now, effects);
         }
+    }
+
+    /// Whether a reply to a heartbeat would tell the leader nothing. It sends one after each commit, and
+    /// a reply to that would be a quarter of all messages of a lone publish.
+    fn has_just_confirmed(&self, now: Time) -> bool {
+        let Role::Follower(Follower { confirmed: Some((position, at)), .. }) = &self.role else {
+            return false;
+        };
+        *position == self.log.durable_last().get() && now < *at + self.parameters.heartbeat / 10
     }
 
     fn append_as_follower(
@@ -304,7 +336,7 @@ impl Raft {
         let position = record.entry.position();
         let unsaved = !self.guards(Safeguard::EntriesAreSaved);
         if let Some(reply) = reply.clone().filter(|_| unsaved) {
-            self.confirm(reply, Durable::reported(position), effects);
+            self.confirm(reply, Durable::reported(position), now, effects);
         }
         self.log.append(record.clone(), reply.filter(|_| !unsaved), effects);
         if record.entry.entries.iter().any(|entry| entry.kind.is_membership()) {
@@ -323,9 +355,18 @@ impl Raft {
     }
 
     /// Reports the durable end of the log to the leader. A member that lost its votes declines instead.
-    pub(super) fn confirm(&self, to: Inbox, last: Durable<Position>, effects: &mut Effects) {
+    pub(super) fn confirm(
+        &mut self,
+        to: Inbox,
+        last: Durable<Position>,
+        now: Time,
+        effects: &mut Effects,
+    ) {
         let response =
             if self.votes_lost() { decline(self.seen(), self.id) } else { last.confirm(self.id) };
+        if let Role::Follower(follower) = &mut self.role {
+            follower.confirmed = response.success.then_some((response.position, now));
+        }
         effects.messages.push(Outgoing::AppendEntryResponse { to, response, reply: None });
     }
 
@@ -346,7 +387,7 @@ impl Raft {
         let last = self.log.durable_last();
         let heartbeat = record.entry.entries.is_empty();
         if let Some(reply) = reply.clone().filter(|_| heartbeat && !caught_up) {
-            self.confirm(reply, last, effects);
+            self.confirm(reply, last, now, effects);
         }
         let Role::Follower(follower) = &mut self.role else { return };
         let gap = (previous, now + self.parameters.reorder_wait);

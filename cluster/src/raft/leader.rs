@@ -11,6 +11,7 @@ use super::effects::{Effects, Event, Notice, Outgoing, Time};
 use super::engine::{Raft, Role};
 use super::error::RaftError;
 use super::parameters::Safeguard;
+use super::quiescence::{Liveness, Quiescence};
 use super::quorum::common_to;
 use super::recovery::AS_FOLLOWER;
 use super::types::{
@@ -30,6 +31,7 @@ pub(super) struct Leader {
     quorum_due: Time,
     /// The current commit index has not been sent to the followers yet.
     commit_unannounced: bool,
+    pub(super) quiescence: Quiescence,
 }
 
 struct Progress {
@@ -60,7 +62,48 @@ pub struct Replica {
 
 impl Leader {
     pub(super) fn deadline(&self) -> Time {
-        if self.commit_unannounced { Time::ZERO } else { self.heartbeat_due.min(self.quorum_due) }
+        match () {
+            () if self.quiescence.is_complete() => Time::MAX,
+            () if self.commit_unannounced => Time::ZERO,
+            () => self.heartbeat_due.min(self.quorum_due),
+        }
+    }
+
+    /// When a peer was last heard from, or else its shard while it is quiescent.
+    fn last_seen(&self, peer: PeerId) -> Option<Time> {
+        let last_seen = self.peers.get(&peer)?.last_seen;
+        Some(
+            self.quiescence
+                .shard_of(peer)
+                .and_then(Liveness::last_seen)
+                .map_or(last_seen, |it| it.max(last_seen)),
+        )
+    }
+
+    pub(super) fn is_live(&self, peer: PeerId, silence: Time, now: Time) -> bool {
+        self.last_seen(peer).is_some_and(|seen| now < seen + silence)
+    }
+
+    /// The members and others that answer, with the last entries that they have confirmed.
+    pub(super) fn live_peers(
+        &self,
+        silence: Time,
+        now: Time,
+    ) -> impl Iterator<Item = (PeerId, Index)> {
+        let live = self.peers.iter().filter(move |(peer, _)| self.is_live(**peer, silence, now));
+        live.map(|(peer, progress)| (*peer, progress.matched))
+    }
+
+    /// Counts on its own heartbeats again. Their next one is due at once if they had ended.
+    pub(super) fn end_quiescence(&mut self, quorum_check: Time, now: Time) {
+        if self.quiescence.is_complete() {
+            (self.heartbeat_due, self.quorum_due) = (now, now + quorum_check);
+        }
+        for (peer, shard) in self.quiescence.end() {
+            if let Some(progress) = self.peers.get_mut(&peer) {
+                progress.last_seen = Liveness::latest(&Some(shard), progress.last_seen);
+            }
+        }
     }
 
     fn progress(&mut self, peer: PeerId, now: Time) -> &mut Progress {
@@ -166,14 +209,11 @@ impl Raft {
         effects: &mut Effects,
     ) -> Result<(), RaftError> {
         let Role::Leader(leader) = &self.role else { return Err(RaftError::NotLeader) };
-        let recent =
-            |progress: &Progress| now <= progress.last_seen + 3 * self.parameters.heartbeat;
-        let members = leader.peers.iter().filter(|(peer, progress)| {
-            **peer != self.id && self.members.contains(**peer) && recent(progress)
-        });
-        let successor = members
-            .max_by_key(|(peer, progress)| (Some(**peer) == preferred, progress.matched))
-            .map(|(peer, _)| *peer);
+        let successor = leader
+            .live_peers(self.parameters.silence(), now)
+            .filter(|(peer, _)| *peer != self.id && self.members.contains(*peer))
+            .max_by_key(|(peer, matched)| (Some(*peer) == preferred, *matched))
+            .map(|(peer, _)| peer);
         if let Some(successor) = successor {
             self.append(vec![about(EntryKind::LeaderTransfer, successor)], now, effects);
         }
@@ -187,11 +227,9 @@ impl Raft {
     /// steps down only much later, so that a stall of its followers costs no election.
     pub fn is_isolated_leader(&self, now: Time) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let is_recent =
-            |progress: &Progress| now < progress.last_seen + 3 * self.parameters.heartbeat;
         let members = &self.members.current().peers;
         let others = members.iter().filter(|peer| **peer != self.id);
-        let silent = others.filter(|peer| !leader.peers.get(peer).is_some_and(is_recent));
+        let silent = others.filter(|peer| !leader.is_live(**peer, self.parameters.silence(), now));
         silent.count() > members.len() / 2 && !self.is_rescued()
     }
 
@@ -201,7 +239,7 @@ impl Raft {
         let replica = |(peer, progress): (&PeerId, &Progress)| Replica {
             peer: *peer,
             lag: self.commit.0.saturating_sub(progress.reached.0),
-            last_seen: progress.last_seen,
+            last_seen: leader.last_seen(*peer).unwrap_or_default(),
         };
         leader.peers.iter().filter(|(peer, _)| **peer != self.id).map(replica).collect()
     }
@@ -215,6 +253,7 @@ impl Raft {
             heartbeat_due: now,
             quorum_due: now + self.parameters.quorum_check,
             commit_unannounced: false,
+            quiescence: Quiescence::new(now),
         };
         let mut members = self.members.current().clone();
         for peer in &members.peers {
@@ -229,6 +268,7 @@ impl Raft {
         }
         self.role = Role::Leader(leader);
         self.initializing = false;
+        self.reads.iter_mut().for_each(|reads| reads.retry_now());
         let entry = Entry { kind: EntryKind::PeerState, data: members.encode().into() };
         self.append(vec![entry], now, effects);
         if self.votes_lost() {
@@ -238,6 +278,7 @@ impl Raft {
 
     /// Appends one entry and sends it to everybody.
     fn append(&mut self, entries: Vec<Entry>, now: Time, effects: &mut Effects) {
+        self.wake_as_leader(now);
         let record = self.broadcast(entries, now, effects);
         let index = record.entry.position().index;
         self.log.append(record.clone(), None, effects);
@@ -266,6 +307,7 @@ impl Raft {
             reply: self.append_inbox.clone(),
         });
         if let Role::Leader(leader) = &mut self.role {
+            leader.end_quiescence(self.parameters.quorum_check, now);
             leader.commit_unannounced = false;
             leader.heartbeat_due = next_tick(now, self.parameters.heartbeat);
         }
@@ -293,6 +335,7 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return };
         if leader.commit_unannounced || leader.heartbeat_due <= now {
             self.broadcast(Vec::new(), now, effects);
+            self.propose_quiescence(now, effects);
         }
     }
 
@@ -331,6 +374,9 @@ impl Raft {
             if position.term > self.hard_state.term {
                 return self.adopt_term(position.term, now, effects);
             }
+        }
+        if !success {
+            self.wake_as_leader(now);
         }
         let last = self.log.last();
         let own_term = position.term == self.hard_state.term;

@@ -31,6 +31,11 @@
 //! add servers one at a time. And a group of one whose leader restarts while it adds a second member
 //! may need a rescue, because the newcomer waits for servers that are gone: keep two members at least.
 //!
+//! # Beyond the reference
+//!
+//! A group without Go members also has a pre-vote (`election`), linearizable reads (`reads`), and no heartbeats while
+//! it is idle (`quiescence`). None of them changes what is committed.
+//!
 //! The simulator (`sim`) disables these rules one at a time and must detect the resulting loss.
 
 mod durable;
@@ -43,7 +48,9 @@ mod leader;
 mod log_view;
 mod members;
 mod parameters;
+mod quiescence;
 mod quorum;
+mod reads;
 mod recovery;
 #[cfg(any(test, feature = "simulation"))]
 pub mod sim;
@@ -58,3 +65,5 @@ pub use engine::{Raft, State};
 pub use error::RaftError;
 pub use leader::Replica;
 pub use parameters::{Config, Parameters, Safeguard};
+pub use quiescence::Liveness;
+pub use reads::ReadTicket;

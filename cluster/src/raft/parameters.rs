@@ -24,6 +24,10 @@ pub struct Config {
     pub joining: bool,
     /// This member alone has the state from before the log began: it votes for no candidate with an empty log.
     pub has_only_state: bool,
+    /// See [`Raft::set_extensions`](super::Raft::set_extensions).
+    pub has_extensions: bool,
+    /// The [`Liveness::id`](super::Liveness::id) of the shard that runs this member.
+    pub shard: u64,
     /// Seed of the engine's random numbers. Must differ between members and between starts.
     pub seed: u64,
     /// Timers and thresholds.
@@ -44,6 +48,8 @@ impl Config {
             initializing: false,
             joining: false,
             has_only_state: false,
+            has_extensions: false,
+            shard: 0,
             seed,
             parameters: Parameters::default(),
             #[cfg(any(test, feature = "simulation"))]
@@ -98,6 +104,14 @@ pub struct Parameters {
     pub inquiry: Duration,
 }
 
+impl Parameters {
+    /// After this long without a message, a member is not taken to be there any more. It is less than
+    /// the election timeout. It is also how long a group must be idle to become quiescent.
+    pub fn silence(&self) -> Duration {
+        3 * self.heartbeat
+    }
+}
+
 impl Default for Parameters {
     fn default() -> Parameters {
         let milliseconds = Duration::from_millis;
@@ -124,7 +138,7 @@ impl Default for Parameters {
     }
 }
 
-/// A rule without which a confirmed entry can be lost. The simulator disables one at a time and must detect the loss.
+/// A rule without which a confirmed entry can be lost, or missed by a read. The simulator disables one at a time and must detect the loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safeguard {
     /// A vote is sent only once it is durable.
@@ -149,11 +163,19 @@ pub enum Safeguard {
     BetterLogsWin,
     /// An old message that matches does not truncate what came after it.
     MatchingEntriesStay,
+    /// A read waits until a quorum has confirmed the leader's term.
+    ReadsNeedQuorum,
+    /// A read waits for the first entry of the leader's term.
+    ReadsAwaitOwnTerm,
+    /// A read waits for a round that began after it.
+    ReadRoundsAreFresh,
+    /// A member that lost its votes confirms no leader's term.
+    LostVotesConfirmNoReads,
 }
 
 impl Safeguard {
     /// All of them.
-    pub const ALL: [Safeguard; 11] = [
+    pub const ALL: [Safeguard; 15] = [
         Safeguard::VotesAreSaved,
         Safeguard::EntriesAreSaved,
         Safeguard::TruncationVoidsSyncs,
@@ -165,5 +187,9 @@ impl Safeguard {
         Safeguard::OneMembershipChange,
         Safeguard::BetterLogsWin,
         Safeguard::MatchingEntriesStay,
+        Safeguard::ReadsNeedQuorum,
+        Safeguard::ReadsAwaitOwnTerm,
+        Safeguard::ReadRoundsAreFresh,
+        Safeguard::LostVotesConfirmNoReads,
     ];
 }

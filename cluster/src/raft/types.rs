@@ -72,6 +72,44 @@ pub struct VoteResponse {
     pub empty: bool,
 }
 
+/// A message that the reference does not have. None is sent in a group that is known to have a Go member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extension {
+    /// What it says.
+    pub kind: ExtensionKind,
+    /// The sender.
+    pub from: PeerId,
+    /// The sender's term.
+    pub term: Term,
+    /// A round of reads or a shard, as the kind says; else 0.
+    pub id: u64,
+    /// An entry, as the kind says; else 0.
+    pub index: Index,
+}
+
+/// The kinds of [`Extension`], with their bytes on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExtensionKind {
+    /// Asks who else has no leader. Only those reply.
+    PreVote = 1,
+    /// The reply to that.
+    PreVoteGrant,
+    /// The leader asks who is still in its term, for the round `id`.
+    Probe,
+    /// The reply of a member that is.
+    ProbeReply,
+    /// A follower asks for the read index of its round `id`.
+    ReadRequest,
+    /// The reads of round `id` may be served once the entry `index` is applied.
+    ReadReply,
+    /// The leader, on the shard `id`, proposes to end heartbeats. Its log ends at `index`.
+    Quiesce,
+    /// A follower on the shard `id` has applied that entry, and expects no more heartbeats.
+    Quiesced,
+    /// The sender wants to hear from the leader, or from a candidate.
+    Wake,
+}
+
 /// What an [`Entry`] holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {

@@ -7,6 +7,7 @@
 //!                40 u16 number of entries, each: u32 1 + length of data · u8 kind · data
 //!                then the sender's term as a varint: 0 unless an older entry is sent again
 //! its response   0 term · 8 index · 16 peer · 24 1 for success                                 25 bytes
+//! extension      0 kind · 1 sender · 9 term · 17 id · 25 index; ours alone                     33 bytes
 //! members        0 u32 cluster size · 4 u32 number of peers · 8 peers · then u16 extension
 //! snapshot       0 last term · 8 last index · 16 u32 length of members · 20 members · data
 //! ```
@@ -18,8 +19,8 @@ use bytes::{BufMut, Bytes};
 use jetstream::util::varint::{put_uvarint, take_uvarint, uvarint_len};
 
 use super::types::{
-    AppendEntry, AppendEntryResponse, Entry, EntryKind, HardState, Index, PeerId, PeerState,
-    Position, Record, Snapshot, Term, VoteRequest, VoteResponse,
+    AppendEntry, AppendEntryResponse, Entry, EntryKind, Extension, ExtensionKind, HardState, Index,
+    PeerId, PeerState, Position, Record, Snapshot, Term, VoteRequest, VoteResponse,
 };
 
 /// Bytes of a vote request.
@@ -28,6 +29,8 @@ pub const VOTE_REQUEST_LEN: usize = 32;
 pub const VOTE_RESPONSE_LEN: usize = 17;
 /// Bytes of a reply to an append entry.
 pub const APPEND_ENTRY_RESPONSE_LEN: usize = 25;
+/// Bytes of an extension. It shares subjects with the three messages above, and differs from them in length.
+pub const EXTENSION_LEN: usize = 33;
 /// Bytes of an append entry before its entries.
 pub const APPEND_ENTRY_BASE_LEN: usize = 42;
 /// The maximum number of entries that an append entry can hold.
@@ -51,6 +54,9 @@ pub enum WireError {
     /// More than [`MAX_ENTRIES`] entries.
     #[error("raft: append entry can contain a max of 64k entries")]
     TooManyEntries,
+    /// An extension of a later version.
+    #[error("raft: unknown extension {0}")]
+    UnknownExtension(u8),
     /// The peer state is truncated.
     #[error("raft: corrupt peer state")]
     CorruptPeerState,
@@ -168,6 +174,45 @@ impl AppendEntryResponse {
             Some(AppendEntryResponse { position, peer, success: fields.take()? == [1] })
         };
         read(&mut fields).ok_or(WireError::WrongLength(message.len()))
+    }
+}
+
+impl Extension {
+    /// Encodes the message.
+    pub fn encode(&self) -> [u8; EXTENSION_LEN] {
+        let mut out = [0; EXTENSION_LEN];
+        let mut rest = &mut out[..];
+        rest.put_u8(self.kind as u8);
+        rest.put_slice(&self.from.0);
+        [self.term.0, self.id, self.index.0].into_iter().for_each(|it| rest.put_u64_le(it));
+        out
+    }
+
+    /// Reads a message.
+    ///
+    /// # Errors
+    /// [`WireError::WrongLength`] or [`WireError::UnknownExtension`].
+    pub fn decode(message: &[u8]) -> Result<Extension, WireError> {
+        use ExtensionKind::*;
+        const KINDS: [ExtensionKind; 9] = [
+            PreVote,
+            PreVoteGrant,
+            Probe,
+            ProbeReply,
+            ReadRequest,
+            ReadReply,
+            Quiesce,
+            Quiesced,
+            Wake,
+        ];
+        let [byte, rest @ ..] = exactly::<EXTENSION_LEN>(message)?;
+        let kind = KINDS.into_iter().find(|kind| *kind as u8 == *byte);
+        let kind = kind.ok_or(WireError::UnknownExtension(*byte))?;
+        let read = |fields: &mut Fields<'_>| {
+            let (from, term) = (PeerId(fields.take()?), Term(fields.u64()?));
+            Some(Extension { kind, from, term, id: fields.u64()?, index: Index(fields.u64()?) })
+        };
+        read(&mut Fields(rest)).ok_or(WireError::WrongLength(message.len()))
     }
 }
 

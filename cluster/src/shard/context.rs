@@ -58,8 +58,8 @@ impl Services {
         Services {
             own: peer_id(&settings.server_name),
             since: now,
+            groups: Groups::new(&settings.system_account, Random::new(!seed).next()),
             random: Random::new(seed),
-            groups: Groups::new(&settings.system_account),
             nodes,
             meta: Meta::new(GroupId::default()),
             changes: ChangeQueue::default(),

@@ -176,3 +176,16 @@ impl ClusterState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_shorten_the_deadline_only_while_something_waits() {
+        let (mut timers, now) = (Timers::default(), Time::from_secs(1));
+        assert!(timers.take_tick(now) && timers.take_retry(now));
+        assert!(!timers.take_tick(now + RETRY) && !timers.take_retry(now));
+        assert_eq!((timers.deadline(false), timers.deadline(true)), (now + TICK, now + RETRY));
+    }
+}

@@ -256,7 +256,8 @@ impl ClusterContext<'_> {
         if self.shards.reported_nodes != *self.nodes {
             self.shards.reported_nodes.clone_from(self.nodes);
             let nodes = self.nodes.clone();
-            self.shards.command_all(move |_, cx| *cx.nodes = nodes);
+            self.groups.set_references(nodes.references());
+            self.shards.command_all(move |_, cx| cx.take_nodes(nodes));
         }
         let is_current = self.groups.raft(self.meta.id()).is_some_and(|raft| {
             raft.leader().is_none()
@@ -298,6 +299,18 @@ impl ClusterContext<'_> {
                 self.shards.command(shard, move |_, cx| cx.take_changes(part, origin));
             }
         }
+    }
+
+    fn take_nodes(&mut self, nodes: Nodes) {
+        let objects = |nodes: &Nodes| {
+            let all = nodes.iter().filter(|(_, node)| node.needs_system_account);
+            all.map(|(peer, _)| peer).collect::<Vec<_>>()
+        };
+        if objects(&nodes) != objects(self.nodes) {
+            self.work.review_traffic_accounts();
+        }
+        self.groups.set_references(nodes.references());
+        *self.nodes = nodes;
     }
 
     fn take_changes(&mut self, mut changes: Vec<Change>, origin: Origin) {

@@ -66,6 +66,7 @@ use monitor::usage::Usage;
 pub use replica::compaction::Compaction;
 use replica::disk_reserve::{DiskReserve, FULL_SUBJECT};
 use replica::publish_credit::{self, OwedCredit};
+use replica::reads::{Read, is_strong};
 pub use replica::scrub::Scrub;
 pub use replica::streams::repair::RepairCounts;
 pub use settings::Settings;
@@ -167,6 +168,7 @@ impl ServerShard {
     pub fn accounts_changed(&mut self, now: Timestamp, out: &mut dyn Host) {
         if let Some((cluster, mut cx)) = self.split(now, out) {
             cluster.hosting.tick_accounts(&mut cluster.assets, &mut cx);
+            cx.work.review_traffic_accounts();
         }
     }
 
@@ -273,6 +275,10 @@ impl ServerShard {
             Target::Forwarded => {
                 let (router, mut handlers) = cluster.api();
                 router.forwarded(&message, &mut handlers, &mut cx);
+            }
+            Target::DirectGet(id) | Target::DirectGetLast(id) if is_strong(id, cx.engine) => {
+                let read = Read::DirectGet(target, message);
+                return cluster.assets.replicas().read(id, read, &mut cx);
             }
             // A stream on `$NRG.>` would store its own replication, and replicate that again without end.
             Target::Publish(_) if message.subject.starts_with(b"$NRG.") => return,
@@ -443,6 +449,7 @@ impl ClusterState {
         } else {
             subjects.extend(["$JSC.SI.>", "$JSC.CI.>", FULL_SUBJECT, lists].map(str::to_owned));
             subjects.extend([
+                cx.groups.heartbeat_subject(),
                 replica::pull_requests::subject(cx.own),
                 replica::streams::repair::subject(cx.own),
             ]);
@@ -497,6 +504,7 @@ impl ClusterState {
         self.end_tasks(cx);
         self.resume(cx);
         self.resume_stalled(cx);
+        self.assets.replicas().serve_reads(cx);
         self.run_control(cx);
         self.assets.propose_changes(cx);
         self.owed_credit.grant(cx);
@@ -509,7 +517,7 @@ impl ClusterState {
     fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         // A new entry tells followers what is committed, and saves a heartbeat.
         self.end_turn(cx);
-        cx.groups.tick(cx.time, cx.now, cx.out);
+        cx.groups.tick(&cx.settings.raft, cx.time, cx.now, cx.out);
         self.resume(cx);
         self.tick_control(cx);
         if cx.shards.is_meta_shard() {
@@ -598,6 +606,7 @@ impl ClusterState {
                 ShardEvent::Removed(id, _)
                 | ShardEvent::Followed(id, _)
                 | ShardEvent::Repaired(id, _) => replicas.end_store_job(id, event, cx),
+                ShardEvent::Refused(id, reply) => replicas.read(id, Read::Refusal(reply), cx),
                 ShardEvent::Scrubbed(scrubbed) => replicas.scrubbed(scrubbed),
                 ShardEvent::NotLed(id, error) => {
                     if let Some(replica) =
@@ -617,11 +626,11 @@ impl ClusterState {
         }
     }
 
-    /// Takes a snapshot of the meta group and of every stream and consumer.
+    /// Takes a snapshot of the meta group and of every stream and consumer for which that pays.
     fn compact_all(&mut self, cx: &mut ClusterContext<'_>) {
         self.meta_snapshots.take(cx);
         let replicas = self.assets.replicas_mut();
-        replicas.groups().into_iter().for_each(|id| replicas.compact(id, cx));
+        replicas.groups().into_iter().for_each(|id| replicas.compact_if_worthwhile(id, cx));
     }
 
     fn has_work(&self, services: &Services, engine: &Shard) -> bool {
@@ -659,6 +668,8 @@ impl ClusterState {
         }
         if subject == publish_credit::SUBJECT {
             publish_credit::received(&message.payload, cx);
+        } else if subject.starts_with(groups::partners::PREFIX) {
+            cx.groups.heartbeat_received(&message.payload, cx.time);
         } else if subject == FULL_SUBJECT {
             self.assets.replicas_mut().record_full_server(&message.payload, cx);
         } else if !self.assets.replicas_mut().on_message(subject, message, cx) {

@@ -20,7 +20,7 @@ use crate::config::StreamConfig;
 use crate::consumer::config::request;
 use crate::consumer::config::validate::is_valid_group;
 use crate::headers;
-use crate::spelling::{CONSUMER_KEYS, RATE_LIMIT_KEYS, mistaken_extension};
+use crate::spelling::{CONSUMER_KEYS, STREAM_KEYS, mistaken_extension};
 use crate::stream::GetRequest;
 use crate::util::time::DateTime;
 use serde::Serialize;
@@ -172,7 +172,7 @@ pub fn parse(
     let command = parse_call(call, subject, header, body, admission)?;
     let (metadata, effective) = match &command {
         Command::CreateStream(request) | Command::UpdateStream(request) => {
-            (&request.config.metadata, RATE_LIMIT_KEYS)
+            (&request.config.metadata, STREAM_KEYS)
         }
         Command::CreateConsumer(request) => (&request.config.metadata, CONSUMER_KEYS),
         _ => return Ok(command),

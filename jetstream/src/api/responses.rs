@@ -287,6 +287,9 @@ pub struct StreamInfo<S: Serialize> {
     /// The stream and its mirrors, the nearest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<Alternate>,
+    /// What it promises, unless those are the defaults. The reference does not have it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guarantees: Option<crate::guarantees::GuaranteesInfo>,
     /// When this was said.
     pub ts: Timestamp,
     /// It was created just now.

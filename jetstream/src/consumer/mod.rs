@@ -505,6 +505,11 @@ impl Consumer {
         self.store.hurry();
     }
 
+    /// Follows a change of its stream's `sync_interval`. The path must be the same.
+    pub(crate) fn set_directory(&mut self, directory: &Arc<store::files::ConsumerDirectory>) {
+        self.store.set_directory(directory);
+    }
+
     /// Whether a client waits for the state to be written, and no write is under way.
     pub fn wants_write(&self) -> bool {
         self.confirmations.is_waiting() && !self.store.is_writing() && !self.closed
@@ -614,7 +619,7 @@ impl Consumer {
             return;
         }
         let subject = Bytes::copy_from_slice(reply);
-        if self.context.durable && self.store.is_in_files() && !self.store.is_written() {
+        if self.store.is_synced() && !self.store.is_written() {
             self.confirmations.hold(subject);
             self.store.hurry();
         } else {

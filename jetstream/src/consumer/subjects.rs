@@ -29,8 +29,6 @@ pub struct ConsumerContext {
     /// The longest message of the account; what a rate limit lets through at once, unless the
     /// stream has a limit of its own. 0 for none.
     pub max_payload: u64,
-    /// Whether acknowledgements are confirmed only when they are stored.
-    pub durable: bool,
 }
 
 /// The form of acknowledgement and flow control subjects.
@@ -240,13 +238,7 @@ mod tests {
         AckInfo { deliveries: 1, stream: 22, consumer: 333, timestamp: 4_444, pending: 0 };
 
     fn context(ack_format: AckFormat) -> ConsumerContext {
-        ConsumerContext {
-            account: "$G".to_owned(),
-            domain: None,
-            ack_format,
-            max_payload: 1 << 20,
-            durable: true,
-        }
+        ConsumerContext { account: "$G".to_owned(), domain: None, ack_format, max_payload: 1 << 20 }
     }
 
     fn written(ack_format: AckFormat) -> String {

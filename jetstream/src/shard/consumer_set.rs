@@ -7,6 +7,7 @@ use crate::api::responses::ClusterInfo;
 use crate::backup::ConsumerBackup;
 use crate::config::{ConsumerConfig, RetentionPolicy};
 use crate::consumer::index::filters as filters_of;
+use crate::consumer::store::files::ConsumerDirectory;
 use crate::consumer::{Consumer, Count, Counted, FilterIndex, Index};
 use crate::store::Store;
 use crate::stream::{Demand, Stream};
@@ -14,6 +15,7 @@ use crate::types::StreamSequence;
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use thin_vec::ThinVec;
 
 /// A consumer and the engine's state for it.
@@ -177,7 +179,7 @@ impl ConsumerSet {
     }
 
     /// In the order of their names.
-    pub(crate) fn ids(&self) -> impl Iterator<Item = ConsumerId> {
+    pub fn ids(&self) -> impl Iterator<Item = ConsumerId> {
         self.by_name.values().copied()
     }
 
@@ -349,6 +351,11 @@ impl ConsumerSet {
         demand
     }
 
+    /// See [`Consumer::set_directory`].
+    pub(crate) fn set_directory(&mut self, directory: &Arc<ConsumerDirectory>) {
+        self.by_id.values_mut().for_each(|entry| entry.consumer.set_directory(directory));
+    }
+
     pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         self.by_id.values_mut().for_each(|entry| entry.consumer.clock_stepped(step));
     }
@@ -377,7 +384,6 @@ pub(super) mod tests {
             domain: None,
             ack_format: AckFormat::V1,
             max_payload: 1 << 20,
-            durable: false,
         };
         let new = NewConsumer {
             name: name.into(),

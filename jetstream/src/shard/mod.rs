@@ -69,7 +69,7 @@ pub use outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use recovery::files::Files;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use scheduler::job::Job;
-pub use settings::{Commit, Keys, Settings};
+pub use settings::{Keys, Settings};
 pub use tracing::Trace;
 
 use crate::disk::SharedDisk;

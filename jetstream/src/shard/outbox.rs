@@ -4,7 +4,7 @@ use crate::api::error::ApiError;
 use crate::shard::{AssetId, ConsumerId, DecodedState, GroupId, JobId, StreamId, StreamKey};
 use crate::store::Scrubbed;
 use crate::store::error::{StoreError, StoreResult};
-use crate::stream::NotApplied;
+use crate::stream::{NotApplied, Outbound};
 use std::collections::{BTreeSet, VecDeque};
 
 /// How many messages a committed deletion or purge has removed, or the error for its client; or why
@@ -33,6 +33,8 @@ pub enum ShardEvent {
     Ready(StreamKey),
     /// Such a task has failed, for the stream or for the consumer of that name.
     Failed(StreamKey, Option<String>, ApiError),
+    /// See [`StreamEffect::SendAfterRead`](crate::stream::StreamEffect::SendAfterRead).
+    Refused(StreamId, Outbound),
     /// A job has applied a committed deletion or purge.
     Removed(StreamId, Removed),
     /// A job has made a replica follow a snapshot.

@@ -1,22 +1,12 @@
 //! How JetStream is configured on this server.
 
 use crate::consumer::AckFormat;
+use crate::guarantees::Guarantees;
 use crate::store::file::encryption::{Cipher, EncryptionConfig};
 use crate::stream::QueueLimits;
 use crate::stream::context::BatchLimits;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// When a publish is acknowledged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Commit {
-    /// Once it survives a power loss.
-    #[default]
-    Durable,
-    /// Once the operating system has it. Stored data is synced after this interval.
-    Lazy(Duration),
-}
 
 /// The operator's keys for files at rest.
 #[derive(Clone)]
@@ -49,8 +39,8 @@ pub struct Settings {
     pub domain: Option<String>,
     /// Whether requests with unknown fields are refused.
     pub strict: bool,
-    /// When a publish is acknowledged.
-    pub commit: Commit,
+    /// What streams promise whose metadata does not say.
+    pub guarantees: Guarantees,
     /// Encryption at rest.
     pub keys: Option<Keys>,
     /// The server's name.
@@ -105,7 +95,7 @@ impl Settings {
             max_store,
             domain: None,
             strict: true,
-            commit: Commit::Durable,
+            guarantees: Guarantees::default(),
             keys: None,
             server_name: "server".to_owned(),
             server_id: "ID".to_owned(),

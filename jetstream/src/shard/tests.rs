@@ -25,6 +25,7 @@ use super::*;
 use crate::api::responses::AccountLimits;
 use crate::config::StorageType;
 use crate::disk::{Disk as _, SimDisk};
+use crate::guarantees::{Commit, Guarantees};
 use crate::store::error::StoreError;
 use crate::util::clock::WallClock;
 use bytes::Bytes;
@@ -131,6 +132,11 @@ struct Bench {
     world: World,
     now: Timestamp,
     inboxes: u64,
+}
+
+fn lazy_settings(interval: Duration) -> Settings {
+    let guarantees = Guarantees { commit: Commit::Lazy(interval), ..Guarantees::default() };
+    Settings { guarantees, ..settings() }
 }
 
 fn settings() -> Settings {
@@ -338,7 +344,7 @@ fn nothing_is_acknowledged_before_the_commit() {
 fn lazy_commits_are_made_durable_by_the_interval() {
     let disk = Arc::new(SimDisk::new(1));
     let interval = std::time::Duration::from_secs(120);
-    let settings = Settings { commit: Commit::Lazy(interval), ..settings() };
+    let settings = lazy_settings(interval);
     let mut bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
     bench.create("S", "");
     let before = disk.sync_counts().files;

@@ -8,6 +8,7 @@ use super::outbox::OnFailure;
 use super::publish_headers::{PublishHeaders, Rollup, given, number};
 use super::{Stream, counter, rules};
 use crate::api::error::{ApiError, ErrorKind};
+use crate::guarantees::ReadConsistency;
 use crate::headers;
 use crate::store::error::StoreError;
 use crate::store::filter::SubjectFilter;
@@ -301,7 +302,14 @@ impl Stream {
     pub(super) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
         if self.responses(reply) {
             let response = Outbound::plain(reply.clone(), self.ack.error(&error));
-            self.outbox.hold(self.last_sequence, response, OnFailure::Send);
+            let is_read = [ErrorKind::StreamWrongLastSequence, ErrorKind::StreamWrongLastMsgId]
+                .iter()
+                .any(|kind| error.is(*kind));
+            if is_read && self.is_replicated() && self.guarantees.reads == ReadConsistency::Strong {
+                self.outbox.push(StreamEffect::SendAfterRead(response));
+            } else {
+                self.outbox.hold(self.last_sequence, response, OnFailure::Send);
+            }
         }
         Published::Refused(error)
     }

@@ -2,6 +2,7 @@
 
 use crate::api::error::ApiError;
 use crate::config::{StorageType, StreamConfig};
+use crate::guarantees::Guarantees;
 use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::memory::MemoryStore;
@@ -181,6 +182,8 @@ pub struct StreamContext {
     pub overhead: Arc<Overhead>,
     /// Where atomic batches wait.
     pub staging: Box<dyn StagingArea>,
+    /// The server's defaults.
+    pub guarantees: Guarantees,
     /// The feature flag `js_api_reply_v2`: the reply subjects of mirrors and sources name the origin
     /// and the consumer, so that permissions can tell them apart.
     pub api_reply_v2: bool,
@@ -211,6 +214,7 @@ impl Default for StreamContext {
             resources: Arc::new(Unlimited),
             overhead: Arc::default(),
             staging: Box::new(MemoryStaging),
+            guarantees: Guarantees::default(),
             api_reply_v2: false,
             is_encrypted: false,
             seed: 0,

@@ -115,6 +115,9 @@ impl SubscriptionId {
 pub enum StreamEffect {
     /// Publish this in the stream's account, in the order of the effects.
     Send(Outbound),
+    /// A leader with strong reads has refused a publish because it expected another state. That is a read: send
+    /// this reply once a quorum has confirmed the leader.
+    SendAfterRead(Outbound),
     /// A message was stored: consumers may deliver it.
     Stored {
         /// Its sequence.

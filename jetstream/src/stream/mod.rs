@@ -61,6 +61,7 @@ pub use tracing::Traced;
 
 use crate::config::StreamConfig;
 use crate::disk::DiskJob;
+use crate::guarantees::Guarantees;
 use crate::headers;
 use crate::store::error::{StoreError, StoreResult};
 use crate::store::lease;
@@ -91,6 +92,8 @@ use tracing::Tracing;
 /// A stream on one server. The module doc gives the order of calls.
 pub struct Stream {
     config: StreamConfig,
+    /// Invariant: those of the server, as `config` changes them.
+    guarantees: Guarantees,
     created: Timestamp,
     context: StreamContext,
     store: Box<dyn Store>,
@@ -160,6 +163,7 @@ impl Stream {
         let state = store.fast_state();
         let durable = store.durable_sequence().max(state.last_seq);
         Stream {
+            guarantees: context.guarantees.of_stream(&config),
             created,
             outbox: Outbox::new(durable),
             random: Random::new(context.seed),
@@ -398,6 +402,11 @@ impl Stream {
     /// The configuration in force.
     pub fn config(&self) -> &StreamConfig {
         &self.config
+    }
+
+    /// When it syncs, and whether reads may be stale.
+    pub fn guarantees(&self) -> Guarantees {
+        self.guarantees
     }
 
     /// When the stream was created.

@@ -31,6 +31,7 @@ impl Stream {
 
     /// As [`update_config`](Stream::update_config), when the store has the configuration already.
     pub fn adopt_config(&mut self, config: StreamConfig, now: Timestamp) {
+        self.guarantees = self.context.guarantees.of_stream(&config);
         let old = std::mem::replace(&mut self.config, config);
         if let Some(replica) = &mut self.replica {
             replica.has_new_limits |=

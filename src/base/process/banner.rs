@@ -215,7 +215,7 @@ pub struct JetStreamFacts<'a> {
     /// API level.
     pub api_level: u32,
     /// Messages are on disk before they are acknowledged.
-    pub durable: bool,
+    pub sync_interval: Option<std::time::Duration>,
 }
 
 /// The JetStream banner, which follows the line `Starting JetStream`.
@@ -248,7 +248,13 @@ pub fn jetstream(facts: &JetStreamFacts<'_>) -> Vec<Line> {
     }
     lines.push(notice(format!("  API Level:       {}", facts.api_level)));
     lines.push(notice("-------------------------------------------"));
-    if facts.durable {
+    if let Some(interval) = facts.sync_interval {
+        lines.push(notice(format!(
+            "Messages are acknowledged before they are synced to disk, also those of replicated \
+             streams; a power loss may lose the last {}",
+            parser::compat::duration::GoDuration(interval)
+        )));
+    } else {
         lines.push(notice(
             "Messages are synced to disk before they are acknowledged; `sync_interval: \"2m\"` in \
              `jetstream {}` acknowledges sooner and syncs later",
@@ -481,7 +487,7 @@ mod tests {
             encryption: Some("ChaCha20-Poly1305"),
             api_level: 5,
             no_art: false,
-            durable: false,
+            sync_interval: None,
         };
         let lines = jetstream(&facts);
         assert_eq!(lines.len(), 7 + 9);

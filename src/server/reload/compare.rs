@@ -425,6 +425,7 @@ fn jetstream(
     fixed("JetStreamInfoQueueLimit", &was.info_queue_limit, &is.info_queue_limit)?;
     if is.enabled {
         fixed("JetStreamConcurrentIOs", &was.max_concurrent_io, &is.max_concurrent_io)?;
+        fixed("JetStreamReadConsistency", &was.read_consistency, &is.read_consistency)?;
         fixed("JetStreamShards", &was.shards.unwrap_or(0), &is.shards.unwrap_or(0))?;
     }
     fixed("StreamMaxBufferedMsgs", &was.max_buffered_messages, &is.max_buffered_messages)?;

@@ -18,6 +18,7 @@ use crate::services::jetstream::recovery::recover_store;
 use crate::services::jetstream::survey::{Asset, Config, Survey};
 use jetstream::api::level;
 use jetstream::consumer::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
+use jetstream::guarantees::{READ_CONSISTENCY, SYNC_INTERVAL};
 use std::fmt::Write;
 use std::path::Path;
 use std::sync::Arc;
@@ -35,10 +36,11 @@ const GO_MAX_CONSUMERS: usize = 1000;
 /// Directories that the operating system may clear.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
 /// Keys that a Go server refuses as unknown fields, as [`Places::find`] takes them.
-const OWN_KEYS: [&str; 8] = [
+const OWN_KEYS: [&str; 9] = [
     "unix_socket",
     "*.authorization_header",
     "jetstream.shards",
+    "jetstream.read_consistency",
     "log_format",
     "read_permissions",
     "http_gateway",
@@ -212,6 +214,10 @@ fn jetstream(options: &Options, notes: &mut Notes) {
         let text = "a publish is acknowledged after it is synced, so a client that sends one at a time waits \
                     for the disk; `sync_interval: \"2m\"` acknowledges before, as a Go server does";
         notes.add(Kind::Differs, SYNC_KEYS, text);
+    } else if is_clustered(options) && !o.sync_always {
+        let text = "replicated messages are acknowledged before they are synced, as by a Go server; a \
+                    replica that is killed with unsynced ones votes in full only when it has caught up";
+        notes.add(Kind::Differs, SYNC_KEYS, text);
     }
     if is_clustered(options) && !o.sync_always {
         let text = "Go servers confirm replicated messages before they sync them; restart them with \
@@ -300,7 +306,9 @@ fn asset(Asset { name, config }: &Asset, notes: &mut Notes) {
                 let text = format!("{name} needs a newer server, and stays offline here");
                 notes.add(Kind::Problem, "", &text);
             }
-            for key in [DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT] {
+            for key in
+                [DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, SYNC_INTERVAL, READ_CONSISTENCY]
+            {
                 if fields.metadata.get(key).is_some() {
                     notes.add(Kind::WayBack, "", &format!("a Go server ignores `{key}` of {name}"));
                 }

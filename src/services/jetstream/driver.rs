@@ -1,6 +1,7 @@
 //! A shard's outside: the server's accounts, reached through the worker's publisher.
 
 use super::routing::ApiRouter;
+use super::warnings::Warnings;
 use crate::base::logging::{About, line};
 use crate::base::nkey::{self, KeyType};
 use crate::core::account::{Account, TrafficBatch};
@@ -59,6 +60,7 @@ pub(super) struct Subscriptions {
     last_sender: Option<(String, ClientId, Arc<Client>)>,
     /// Other servers have JetStream too.
     clustered: bool,
+    pub warnings: Warnings,
 }
 
 /// The tag of a target that is known by one number. Consumers are many and have several: none is
@@ -143,6 +145,7 @@ impl Subscriptions {
             watches: Map::default(),
             last_sender: None,
             clustered,
+            warnings: Warnings::default(),
         }
     }
 
@@ -465,7 +468,10 @@ impl Host for Driver<'_> {
         let level = match level {
             Level::Debug => line::Level::Debug,
             Level::Info => line::Level::Notice,
-            Level::Warn => line::Level::Warn,
+            Level::Warn if self.subscriptions.warnings.admit(text, Instant::now()) => {
+                line::Level::Warn
+            }
+            Level::Warn => line::Level::Debug,
             Level::Error => line::Level::Error,
         };
         self.publisher.server().log.about(level, &stream_in(text), format_args!("{text}"));

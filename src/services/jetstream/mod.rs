@@ -13,11 +13,12 @@ pub mod recovery;
 mod relocation;
 mod requester;
 mod routing;
-mod settings;
+pub(crate) mod settings;
 mod steps;
 mod store_lock;
 pub mod survey;
 mod timed_disk;
+mod warnings;
 mod worker;
 
 pub(crate) use settings::facts;

@@ -7,11 +7,13 @@ use crate::base::process::limits;
 use crate::core::account::{Account, GLOBAL_ACCOUNT};
 use crate::core::server::ServerCore;
 use cluster::meta::placement::Rules;
+use cluster::raft::storage::LOGS_DIR;
 use cluster::shard::{MetaCompaction, Settings as ClusterSettings};
 use jetstream::api::responses::AccountLimits;
 use jetstream::consumer::AckFormat;
+use jetstream::guarantees::{Commit, Guarantees};
 use jetstream::shard::accounts::usage;
-use jetstream::shard::{AccountSpec, Commit, Keys, Settings, Tiers};
+use jetstream::shard::{AccountSpec, Keys, Settings, Tiers};
 use jetstream::store::file::encryption::Cipher;
 use jetstream::stream::context::BatchLimits;
 use nix::unistd::{AccessFlags, access};
@@ -72,10 +74,13 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         domain: (!o.domain.is_empty()).then(|| o.domain.clone()),
         strict: !o.no_strict,
         // Whoever asks for an interval gets the reference's way of waiting for none.
-        commit: if o.sync_set && !o.sync_always {
-            Commit::Lazy(o.sync_interval)
-        } else {
-            Commit::Durable
+        guarantees: Guarantees {
+            commit: if o.sync_set && !o.sync_always {
+                Commit::Lazy(o.sync_interval)
+            } else {
+                Commit::Durable
+            },
+            reads: o.read_consistency,
         },
         keys: keys(o),
         server_name: info.server_name.clone(),
@@ -102,7 +107,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
 }
 
 /// Whether streams are those of several servers.
-fn is_clustered(options: &Options) -> bool {
+pub(crate) fn is_clustered(options: &Options) -> bool {
     options.is_clustered() || options.may_extend_domain()
 }
 
@@ -321,9 +326,13 @@ pub(super) fn free_disk(dir: &Path) -> Option<i64> {
 /// out: they count towards no limit, and visiting them would add a third to the start of a server that has many.
 pub(super) fn stored_bytes(dir: &Path) -> i64 {
     const BLOCK_BYTES: u64 = 512;
-    // ACCOUNT/streams/STREAM/obs
     let is_of_consumers = |path: &Path| {
-        path.ends_with("obs") && path.strip_prefix(dir).is_ok_and(|rest| rest.iter().count() == 4)
+        let rest = path.strip_prefix(dir).unwrap_or(path);
+        match rest.iter().filter_map(|name| name.to_str()).collect::<Vec<_>>()[..] {
+            [_account, "streams", _stream, "obs"] => true,
+            [_account, LOGS_DIR, group] => group.starts_with("C-"),
+            _ => false,
+        }
     };
     let mut bytes = 0_u64;
     let mut dirs = vec![dir.to_owned()];

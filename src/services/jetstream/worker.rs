@@ -40,7 +40,7 @@ use cluster::shard::{ServerShard, Shared, Work, recover_store};
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
 use jetstream::api::level::API_LEVEL;
 use jetstream::disk::{Journal, JournaledDisk, SharedDisk};
-use jetstream::shard::{Commit, Host, Incoming, Secrets, Settings, Shard, Target, Trace};
+use jetstream::shard::{Host, Incoming, Secrets, Settings, Shard, Target, Trace};
 use jetstream::store::RandomSource;
 use jetstream::util::clock::WallClock;
 use jetstream::util::cpu_yield::paced;
@@ -315,7 +315,7 @@ fn announce(server: &ServerServices, settings: &Settings) {
         domain: settings.domain.as_deref(),
         encryption: encryption_name(settings),
         api_level: API_LEVEL,
-        durable: settings.commit == Commit::Durable,
+        sync_interval: settings.guarantees.commit.interval(),
     };
     for (level, line) in banner::jetstream(&facts) {
         server.core().log.at_level(level, format_args!("{line}"));
@@ -418,6 +418,7 @@ impl WorkerPool {
                 engine.stop(time, out);
             });
             worker.publisher.hand_over();
+            worker.sum_up_warnings(None);
             worker.handle.record_end();
         }
     }
@@ -452,10 +453,20 @@ impl Worker {
         if let Some(mean) = self.handle.slow_syncs.check(&self.handle.syncs) {
             self.publisher.server().log.noticef(format_args!(
                 "A sync of the store's disk takes {} ms on average, and a publish that is acknowledged \
-                 durably waits for one. Publish asynchronously or use a faster disk; for unreplicated \
-                 streams, `sync_interval: \"2m\"` acknowledges sooner and syncs later",
+                 durably waits for one. Publish asynchronously or use a faster disk; \
+                 `sync_interval: \"2m\"`, for the server or as a stream's metadata, acknowledges sooner \
+                 and syncs later",
                 mean.as_millis()
             ));
+        }
+    }
+
+    /// Logs how many warnings were left out, if that is due `now`, or without a time at the end.
+    fn sum_up_warnings(&mut self, now: Option<Instant>) {
+        let warnings = &mut self.subscriptions.warnings;
+        if warnings.deadline().is_some_and(|due| now.is_none_or(|now| due <= now)) {
+            let log = &self.publisher.server().log;
+            warnings.take_summaries().for_each(|text| log.warnf(format_args!("{text}")));
         }
     }
 
@@ -480,7 +491,11 @@ impl Worker {
         for (tag, active) in changed.drain(..) {
             engine.engine_mut().interest_changed(watcher_of(tag), active, time, &mut out);
         }
-        if engine.next_deadline().is_some_and(|deadline| deadline <= time) {
+        // A shard that is stopping hears no peer. Its timers would call elections, and keep it busy for ever.
+        let is_due = |engine: &ServerShard| {
+            !inbox.is_closed() && engine.next_deadline().is_some_and(|deadline| deadline <= time)
+        };
+        if is_due(engine) {
             out.turn_ends = Some(Instant::now() + SLICE / 2);
             engine.tick(time, &mut out);
         }
@@ -506,6 +521,7 @@ impl Worker {
         for tracer in self.traces.1.try_iter() {
             message_trace::publish(&mut self.publisher, *tracer);
         }
+        self.sum_up_warnings(Some(locked.wall));
         self.engine.debug_check();
         self.publish_counts();
         self.publisher.hand_over();
@@ -515,7 +531,6 @@ impl Worker {
         let is_requested = !self.handle.shards[self.shard].questions.is_empty();
         let ends = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
-        let is_due = self.engine.next_deadline().is_some_and(|deadline| deadline <= time);
         let has_messages = !self.backlog.is_round_over()
             || (!self.backlog.is_empty() && !self.is_deferring)
             || !self.priority.is_empty()
@@ -525,7 +540,7 @@ impl Worker {
         if is_requested
             || ends
             || delivers
-            || is_due
+            || is_due(&self.engine)
             || has_messages
             || self.engine.engine().has_uncommitted()
         {
@@ -609,7 +624,15 @@ impl Worker {
     /// Has the clock wake when the engine is due, or slow clients are to be looked at.
     fn set_clock(&mut self, inbox: &Inbox) {
         let look = (!self.slow.is_empty()).then(|| now().saturating_add(HOLD_CHECK));
-        let Some(due) = self.engine.next_deadline().into_iter().chain(look).min() else { return };
+        let summary = self
+            .subscriptions
+            .warnings
+            .deadline()
+            .map(|at| now().saturating_add(at.saturating_duration_since(Instant::now())));
+        let Some(due) = [self.engine.next_deadline(), look, summary].into_iter().flatten().min()
+        else {
+            return;
+        };
         if self.armed.is_none_or(|armed| due < armed) {
             self.armed = Some(due);
             inbox.set_deadline(Instant::now() + due.saturating_since(now()));

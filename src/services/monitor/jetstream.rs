@@ -7,7 +7,6 @@ use cluster::shard::MetaReport;
 use jetstream::api::level::API_LEVEL;
 use jetstream::config::StorageType;
 use jetstream::disk::{Disk, RealDisk};
-use jetstream::shard::Commit;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -92,7 +91,7 @@ pub(crate) fn config(server: &ServerCore, handle: &Handle) -> Config {
         store_dir: settings.store_dir.display().to_string(),
         // `always` has the default beside it, as in the reference.
         sync_interval: if o.sync_set { nanos(o.sync_interval) } else { 0 },
-        sync_always: settings.commit == Commit::Durable,
+        sync_always: settings.guarantees.commit.interval().is_none(),
         domain: o.domain.clone(),
         // The reference forgets it where a limit is left to the machine; tools show it.
         compress_ok: o.max_memory > 0 && o.max_store > 0,

@@ -6,6 +6,7 @@ use crate::core::account::Account;
 use crate::core::delivery::Kind;
 use crate::core::events::ServerInfo;
 use crate::core::peers::Link;
+use crate::services::jetstream::settings::is_clustered;
 use crate::services::monitor::jetstream::{JetStream, running};
 use crate::services::monitor::varz::{ByKind, totals};
 use crate::services::server::ServerServices;
@@ -59,6 +60,9 @@ struct Statsz {
     #[serde(skip_serializing_if = "Option::is_none")]
     jetstream: Option<JetStream>,
     gomaxprocs: usize,
+    /// Tells the other JetStream servers that this is no Go server.
+    #[serde(skip_serializing_if = "is_default")]
+    raft_extensions: bool,
 }
 
 /// A route.
@@ -139,6 +143,7 @@ impl StatszMessage {
         };
         let subscriptions =
             accounts.iter().fold(0_u64, |n, a| n.saturating_add(a.subscription_count()));
+        let options = server.core().options();
         let statsz = Statsz {
             start: Time::local(server.core().start),
             mem: used.resident_bytes,
@@ -162,6 +167,7 @@ impl StatszMessage {
             active_servers: 1 + server.system().map_or(0, |system| system.others()),
             jetstream: jetstream.map(|_| JetStream::of(server).for_statsz()),
             gomaxprocs: server.connections().reactors.count(),
+            raft_extensions: options.jetstream.enabled && is_clustered(&options),
         };
         StatszMessage { server: stamp, statsz }
     }

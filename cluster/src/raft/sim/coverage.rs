@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 #[allow(missing_docs)]
 pub enum Seen {
     Confirmed,
+    Reads,
     Elections,
     Transfers,
     LostQuorums,
@@ -29,8 +30,9 @@ pub enum Seen {
 
 impl Seen {
     /// All of them.
-    pub const ALL: [Seen; 18] = [
+    pub const ALL: [Seen; 19] = [
         Seen::Confirmed,
+        Seen::Reads,
         Seen::Elections,
         Seen::Transfers,
         Seen::LostQuorums,

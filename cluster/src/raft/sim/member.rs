@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::raft::types::{Entry, HardState, Index, PeerId, PeerState, Position, Term};
-use crate::raft::{Effects, Input, Raft, RaftError, State, Time};
+use crate::raft::{Effects, Input, Raft, RaftError, ReadTicket, State, Time};
 
 pub(super) trait Member {
     fn step(&mut self, input: Input, now: Time, effects: &mut Effects);
@@ -35,9 +35,25 @@ pub(super) trait Member {
     fn step_down(&mut self, preferred: PeerId, now: Time, effects: &mut Effects);
     fn change(&mut self, peer: PeerId, add: bool, now: Time, effects: &mut Effects);
     fn assign(&mut self, peers: Vec<PeerId>, now: Time, effects: &mut Effects);
+
+    fn read(&mut self, _now: Time, _effects: &mut Effects) -> Option<ReadTicket> {
+        None
+    }
+
+    fn can_read(&self, _ticket: ReadTicket) -> bool {
+        false
+    }
 }
 
 impl Member for Raft {
+    fn read(&mut self, now: Time, effects: &mut Effects) -> Option<ReadTicket> {
+        self.read(now, effects)
+    }
+
+    fn can_read(&self, ticket: ReadTicket) -> bool {
+        self.can_read(ticket)
+    }
+
     fn step(&mut self, input: Input, now: Time, effects: &mut Effects) {
         self.step(input, now, effects);
     }

@@ -82,10 +82,21 @@ fn groups_on_the_real_log_lose_nothing_either() {
 fn safeguards_are_missed_when_they_are_taken_out() {
     use Safeguard::{BetterLogsWin, EntriesAreSaved, MatchingEntriesStay, VotesAreSaved};
     let thorough = std::env::var("RAFT_SEEDS").is_ok();
-    let quick = [VotesAreSaved, EntriesAreSaved, BetterLogsWin, MatchingEntriesStay];
+    let quick = [
+        VotesAreSaved,
+        EntriesAreSaved,
+        BetterLogsWin,
+        MatchingEntriesStay,
+        Safeguard::ReadsNeedQuorum,
+        Safeguard::ReadsAwaitOwnTerm,
+    ];
     let chosen: Vec<Safeguard> = match chosen_safeguard() {
         Some(safeguard) => vec![safeguard],
-        None if thorough => Safeguard::ALL.to_vec(),
+        // A scenario of its own shows what that one is for.
+        None if thorough => Safeguard::ALL
+            .into_iter()
+            .filter(|it| *it != Safeguard::LostVotesConfirmNoReads)
+            .collect(),
         None => quick.to_vec(),
     };
     let mut unnoticed = Vec::new();

@@ -19,10 +19,11 @@ use super::reference::Reference;
 use super::{Failure, Options, Report};
 use crate::raft::types::{
     Entry, EntryKind, HardState, Inbox, Index, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerId,
-    PeerState, WriteId,
+    PeerState, Position, WriteId,
 };
 use crate::raft::{
-    Config, Effects, Event, Incoming, Input, Notice, Outgoing, Parameters, Raft, State, Time,
+    Config, Effects, Event, Incoming, Input, Notice, Outgoing, Parameters, Raft, ReadTicket, State,
+    Time,
 };
 use fault_injection::DamagePattern;
 use jetstream::util::random::Random;
@@ -87,6 +88,8 @@ struct Running {
     applying: bool,
     /// Operations whose clients wait for this server.
     requested: BTreeSet<u64>,
+    /// Waiting reads, each with the last entry that any member had applied when it began.
+    reads: VecDeque<(ReadTicket, u64)>,
 }
 
 enum SimEvent {
@@ -98,6 +101,7 @@ enum SimEvent {
     Apply(usize, u64),
     Start(usize),
     Client(u64),
+    Reader,
     Administration,
     Fault,
     Damage(DamagePattern),
@@ -192,6 +196,7 @@ impl World {
         for client in 0..CLIENTS {
             self.after(Duration::from_millis(client), SimEvent::Client(client));
         }
+        self.after(Duration::ZERO, SimEvent::Reader);
         self.after(Duration::from_millis(100), SimEvent::Administration);
         self.after(Duration::from_millis(100), SimEvent::Fault);
         while self.steps < self.options.steps {
@@ -302,6 +307,7 @@ impl World {
             | SimEvent::Apply(server, start) => (*server, Some(*start)),
             SimEvent::Start(server) => return self.start(*server),
             SimEvent::Client(client) => return self.ask(*client),
+            SimEvent::Reader => return self.read(),
             SimEvent::Administration => return self.administrate(),
             SimEvent::Fault => return self.cause_fault(),
             SimEvent::SlowDisk(server) => {
@@ -379,6 +385,8 @@ impl World {
         config.parameters = parameters();
         config.managed = self.managed;
         config.assigned = assigned;
+        // Every eighth seed has the elections of a group with a Go member.
+        config.has_extensions = !self.options.reference && self.options.seed % 8 != 5;
         config.without = self.options.without;
         let fresh = !server.was_member;
         let first = self.members.0 == Index(0);
@@ -422,6 +430,7 @@ impl World {
             syncing: false,
             applying: false,
             requested: BTreeSet::new(),
+            reads: VecDeque::new(),
         });
         self.carry_out(at, effects)
     }
@@ -480,6 +489,7 @@ impl World {
             self.after(Duration::from_millis(20), SimEvent::Start(at));
             return Ok(());
         }
+        self.serve_reads(at)?;
         let it = self.running(at);
         let (state, hard_state, last) = (it.raft.state(), it.raft.hard_state(), it.raft.last());
         let deadline = it.raft.deadline();
@@ -507,7 +517,8 @@ impl World {
             }
             Outgoing::VoteRequest { request, .. } => {
                 let vote = Some(request.candidate);
-                server.disk.has_saved_vote(HardState { term: request.term, vote })
+                request.last == Position::START
+                    || server.disk.has_saved_vote(HardState { term: request.term, vote })
             }
             Outgoing::VoteResponse { response, .. } if response.granted => {
                 let term = response.term;
@@ -551,6 +562,10 @@ impl World {
                 (Some(to), Incoming::AppendEntryResponse { response, reply })
             }
             Outgoing::Taken(_) => return,
+            // The simulation of whole servers has the shards that quiescence needs.
+            Outgoing::Extension { to, message, reply } => {
+                (to, Incoming::Extension { message, reply, shard: None })
+            }
         };
         for server in 0..SERVERS {
             if server != from && self.listens(server, to.as_ref()) {
@@ -675,6 +690,40 @@ impl World {
         self.carry_out(at, effects)?;
         if self.servers[at].running.is_some() {
             self.step(at, Input::Applied(Index(end)))?;
+        }
+        Ok(())
+    }
+
+    /// A client begins a read at any server; more often at one that claims to lead.
+    fn read(&mut self) -> Result<(), String> {
+        let pause = Duration::from_micros(self.random.below(30_000));
+        self.after(pause, SimEvent::Reader);
+        let (chosen, now) = (self.random.below(SERVERS as u64) as usize, self.now);
+        for at in 0..SERVERS {
+            let (local, applied) = (self.local(at), self.history.last_applied().unwrap_or(0));
+            let server = &mut self.servers[at];
+            let Some(it) = server.running.as_mut().filter(|_| server.paused_until <= now) else {
+                continue;
+            };
+            if at == chosen || it.raft.state() == State::Leader {
+                let mut effects = Effects::default();
+                it.reads.extend(it.raft.read(local, &mut effects).map(|ticket| (ticket, applied)));
+                self.carry_out(at, effects)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn serve_reads(&mut self, at: usize) -> Result<(), String> {
+        while let it = self.running(at)
+            && let Some(&(ticket, needed)) = it.reads.front()
+            && it.raft.can_read(ticket)
+        {
+            it.reads.pop_front();
+            if it.applied.0 < needed {
+                return Err(self.describe(&format!("a read on {at} misses the entry {needed}")));
+            }
+            self.coverage.count(Seen::Reads);
         }
         Ok(())
     }

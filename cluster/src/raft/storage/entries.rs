@@ -269,6 +269,15 @@ impl Entries {
         self.call(now, |store| store.start_sync())
     }
 
+    /// Gives everything to the operating system. Entries that a snapshot has replaced by then never reach the disk.
+    pub fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
+        self.call(now, |store| store.flush())?;
+        match self.store(now)? {
+            Stored::File(store) => store.unlink_compacted(),
+            Stored::Memory(_) => Ok(()),
+        }
+    }
+
     /// Makes everything durable.
     pub fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.store.is_none() {

@@ -38,11 +38,15 @@ pub(super) struct GroupFiles {
 
 /// The jobs that make a group's writes durable.
 pub(super) struct PendingSync {
+    /// Nothing has to be durable yet.
+    is_skipped: bool,
     entries: Option<Arc<DiskJob>>,
     votes: Option<DiskJob>,
 }
 
 impl PendingSync {
+    const SKIPPED: PendingSync = PendingSync { is_skipped: true, entries: None, votes: None };
+
     /// The entries come first: their first job makes the group's directory durable.
     pub fn jobs(&self) -> impl Iterator<Item = &DiskJob> {
         self.entries.as_deref().into_iter().chain(&self.votes)
@@ -52,6 +56,8 @@ impl PendingSync {
 /// How much maintenance a group's files still need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rest {
+    /// Entries were confirmed without a sync.
+    Unsynced,
     /// The mark is behind.
     Unsettled,
     /// Everything is synced, but the store is still open.
@@ -90,7 +96,10 @@ impl GroupFiles {
         if votes_lost || mark.marked().term <= hard_state.term {
             reached = reached.max(mark.marked());
         }
-        let log_lost = found_entries.is_incomplete || reached > end || (has_voted && !is_kept);
+        let log_lost = std::mem::take(&mut promised.has_unsynced)
+            || found_entries.is_incomplete
+            || reached > end
+            || (has_voted && !is_kept);
         if votes_lost || log_lost {
             promised.condition = promised.condition.with(Damage { mark: reached, votes_lost });
         }
@@ -99,11 +108,14 @@ impl GroupFiles {
         let committed_peers = promised.peers.clone().unwrap_or_default().peers;
         let condition = promised.condition;
         let mut files = GroupFiles { location, entries, snapshots, votes, promised, mark, end };
-        // Record the damage before truncation removes the evidence.
-        files.sync(now)?;
-        files.entries.cut(&found_entries, now)?;
-        files.sync(now)?;
-        files.entries.rest();
+        // A new log has promised nothing, and becomes durable with its first vote.
+        if was_used || has_voted || condition != Condition::Sound {
+            // Record the damage before truncation removes the evidence.
+            files.sync(now)?;
+            files.entries.cut(&found_entries, now)?;
+            files.sync(now)?;
+            files.entries.rest();
+        }
         // A log in memory is lost with every restart, and a new member has nothing to lose.
         if condition != Condition::Sound && hard_state != HardState::default() && is_kept {
             files
@@ -128,11 +140,24 @@ impl GroupFiles {
 
     /// Takes writes off the front of `writes` and performs them, up to one that must wait until those
     /// before it are durable. Run the returned jobs, then call [`GroupFiles::end_sync`].
+    /// Entries that are `lazy` get no sync, once it is durable that the log has such entries.
     pub fn write(
         &mut self,
         writes: &mut VecDeque<LogWrite>,
+        lazy: bool,
         now: Timestamp,
     ) -> StoreResult<PendingSync> {
+        // A new log gets the same members again if it is opened after a crash.
+        let known = self.promised.peers.as_ref();
+        if writes
+            .iter()
+            .all(|write| matches!(write, LogWrite::Peers(peers) if Some(peers) == known))
+        {
+            writes.clear();
+            return Ok(PendingSync::SKIPPED);
+        }
+        let lazy = lazy && self.location.storage == StorageType::File;
+        self.promised.has_unsynced |= lazy;
         while let Some(write) = writes.front() {
             match write {
                 LogWrite::HardState(state) => self.promised.hard_state = Some(*state),
@@ -154,6 +179,10 @@ impl GroupFiles {
                 }
             }
             writes.pop_front();
+        }
+        if lazy && self.promised == *self.votes.content() {
+            self.entries.flush(now)?;
+            return Ok(PendingSync::SKIPPED);
         }
         self.start_sync(now)
     }
@@ -191,11 +220,18 @@ impl GroupFiles {
 
     fn start_sync(&mut self, now: Timestamp) -> StoreResult<PendingSync> {
         let entries = self.entries.start_sync(now)?;
-        Ok(PendingSync { entries, votes: self.votes.start_write(&self.promised) })
+        Ok(PendingSync {
+            is_skipped: false,
+            entries,
+            votes: self.votes.start_write(&self.promised),
+        })
     }
 
     /// Makes everything durable, with what the jobs have left to do.
     pub fn end_sync(&mut self, sync: PendingSync, now: Timestamp) -> StoreResult<()> {
+        if sync.is_skipped {
+            return Ok(());
+        }
         self.entries.sync(now)?;
         sync.votes.map_or(Ok(()), |job| self.votes.end_write(&job, self.promised.clone()))
     }
@@ -212,19 +248,31 @@ impl GroupFiles {
         longest / 2 + longest / 2 / 256 * u32::from(self.location.seed() as u8)
     }
 
+    /// Whether the next entry has to open the store again, which reads a dozen files.
+    pub fn is_closed(&self) -> bool {
+        self.location.storage == StorageType::File && self.entries.is_closed()
+    }
+
     /// What [`GroupFiles::settle`] has to do, and how soon.
     pub fn rest(&self) -> Rest {
         match () {
+            () if self.promised.has_unsynced => Rest::Unsynced,
             () if self.mark.marked() != self.end => Rest::Unsettled,
             () if !self.entries.is_closed() => Rest::Open,
             () => Rest::Closed,
         }
     }
 
-    /// Writes the mark, when everything is durable. If that is already done, closes the store.
+    /// Makes everything durable and writes the mark. If that is already done, closes the store.
     pub fn settle(&mut self, now: Timestamp) -> StoreResult<()> {
-        if self.rest() != Rest::Unsettled {
-            return self.entries.close(now);
+        match self.rest() {
+            Rest::Unsynced => {
+                self.sync(now)?;
+                self.promised.has_unsynced = false;
+                self.sync(now)?;
+            }
+            Rest::Unsettled => {}
+            Rest::Open | Rest::Closed => return self.entries.close(now),
         }
         // Without a mark, a later loss goes unnoticed. That is no reason to stop the group.
         let _ = self.mark.write(self.end);

@@ -8,6 +8,9 @@
 //! When the jobs of many groups wait, [`LogJob::run_together`] lets them share a sync of the store's
 //! [journal](jetstream::disk::Journal).
 //!
+//! With a [sync interval](GroupLog::set_sync_interval), ordinary entries are reported once they are written. `checked.idx`
+//! says so before the first of them, and until the next sync: a log that is opened in that state counts as damaged.
+//!
 //! A group's directory, which a Go server can take over and give back:
 //!
 //! | File | Content | Whose |
@@ -48,7 +51,9 @@ use jetstream::types::StreamState;
 use jetstream::util::time::Timestamp;
 
 use self::group::{GroupFiles, Rest};
-use super::types::{LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId};
+use super::types::{
+    EntryKind, LogEvent, LogRead, LogReadOutcome, LogWrite, PeerState, Recovered, WriteId,
+};
 
 pub use self::recovery::{LOGS_DIR, StoredLogs};
 
@@ -111,6 +116,7 @@ pub struct GroupLog {
     /// The id of the last queued write.
     taken: WriteId,
     settle_at: Option<Timestamp>,
+    sync_interval: Option<Duration>,
     failure: Option<StoreError>,
     warnings: Vec<String>,
     state: StreamState,
@@ -126,7 +132,8 @@ impl GroupLog {
         let (mut files, recovered) = GroupFiles::open(options, now)?;
         let warnings = files.take_warnings();
         let log = GroupLog {
-            settle_at: settle_at(&files, None, now),
+            settle_at: settle_at(&files, None, None, now),
+            sync_interval: None,
             state: files.state().unwrap_or_default(),
             last_snapshot: Timestamp::default(),
             files: Some(Box::new(files)),
@@ -137,6 +144,16 @@ impl GroupLog {
             warnings,
         };
         Ok((log, recovered))
+    }
+
+    /// Lets ordinary entries wait that long for their sync; `None` syncs them before they are reported. Votes and
+    /// changes of members are always synced. Returns whether that is a change.
+    pub fn set_sync_interval(&mut self, interval: Option<Duration>, now: Timestamp) -> bool {
+        let before = std::mem::replace(&mut self.sync_interval, interval);
+        if before.is_some() && before != interval {
+            self.settle_at = self.settle_at.map(|due| due.min(now));
+        }
+        before != interval
     }
 
     /// Queues a write for the next job. Writes run in order.
@@ -169,13 +186,19 @@ impl GroupLog {
     /// if there is no work, a job is running, or the log has failed.
     pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
         // Also after the clock was set back.
-        let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > CLOSE_AFTER;
+        let longest = CLOSE_AFTER.max(self.sync_interval.unwrap_or_default());
+        let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > longest;
         self.begin_with(now, self.settle_at.is_some_and(is_due))
     }
 
     /// As [`GroupLog::begin`], for the last job before a clean stop, which also writes the mark.
     pub fn begin_last(&mut self, now: Timestamp) -> Option<LogJob> {
         self.begin_with(now, self.settle_at.is_some() || !self.writes.is_empty())
+    }
+
+    /// Whether the last job would only close the store. That spares the next start a scan of the last block.
+    pub fn only_closes(&self) -> bool {
+        !self.has_work() && self.files.as_ref().is_some_and(|files| files.rest() == Rest::Open)
     }
 
     fn begin_with(&mut self, now: Timestamp, settles: bool) -> Option<LogJob> {
@@ -190,8 +213,17 @@ impl GroupLog {
         {
             self.last_snapshot = now;
         }
+        let is_unsynced = files.rest() == Rest::Unsynced;
+        let is_ordinary = |write: &LogWrite| match write {
+            LogWrite::Append(record) => {
+                record.entry.entries.iter().all(|entry| entry.kind == EntryKind::Normal)
+            }
+            LogWrite::Compact(_) => is_unsynced,
+            _ => false,
+        };
         Some(LogJob {
             files,
+            lazy: self.sync_interval.is_some() && !settles && self.writes.iter().all(is_ordinary),
             through: (!self.writes.is_empty()).then_some(self.taken),
             writes: std::mem::take(&mut self.writes).into(),
             reads: std::mem::take(&mut self.reads),
@@ -209,7 +241,7 @@ impl GroupLog {
         match written {
             Ok(()) => {
                 let before = self.settle_at.filter(|_| !settles);
-                self.settle_at = settle_at(&files, before, now);
+                self.settle_at = settle_at(&files, before, self.sync_interval, now);
                 if let Some(state) = files.state() {
                     self.state = state;
                 }
@@ -254,8 +286,14 @@ impl GroupLog {
 }
 
 /// When the next maintenance job is due.
-fn settle_at(files: &GroupFiles, before: Option<Timestamp>, now: Timestamp) -> Option<Timestamp> {
+fn settle_at(
+    files: &GroupFiles,
+    before: Option<Timestamp>,
+    sync_interval: Option<Duration>,
+    now: Timestamp,
+) -> Option<Timestamp> {
     let within = match files.rest() {
+        Rest::Unsynced => sync_interval.unwrap_or(SETTLE_WITHIN),
         Rest::Unsettled => SETTLE_WITHIN,
         Rest::Open => CLOSE_AFTER,
         Rest::Closed => return None,
@@ -277,6 +315,8 @@ pub struct LogJob {
     now: Timestamp,
     /// It also writes the mark, or closes an idle log.
     settles: bool,
+    /// Its entries need no sync.
+    lazy: bool,
     written: StoreResult<()>,
     events: Vec<LogEvent>,
 }
@@ -292,10 +332,12 @@ impl LogJob {
             LogWrite::Truncate(_) | LogWrite::Install(_) | LogWrite::Compact(_) => None,
         };
         let total: Option<u64> = self.writes.iter().map(bytes).sum();
-        let closes = self.settles && self.files.rest() != Rest::Unsettled;
+        let appends = self.writes.iter().any(|write| matches!(write, LogWrite::Append(_)));
+        let reopens = appends && self.files.is_closed();
+        let is_slow = reopens || (self.settles && self.files.rest() != Rest::Unsettled);
         let only_reads = self.writes.is_empty() && !self.reads.is_empty();
         // The other half is for the headers of entries and records.
-        total.is_some_and(|total| total <= MAX_JOB_BYTES / 2) && !closes && !only_reads
+        total.is_some_and(|total| total <= MAX_JOB_BYTES / 2) && !is_slow && !only_reads
     }
 
     /// Runs the job.
@@ -308,7 +350,7 @@ impl LogJob {
         while jobs.iter().any(|job| job.has_writes()) {
             let mut syncs = Vec::new();
             for job in jobs.iter_mut().filter(|job| job.has_writes()) {
-                match job.files.write(&mut job.writes, job.now) {
+                match job.files.write(&mut job.writes, job.lazy, job.now) {
                     Ok(sync) => syncs.push((job, sync)),
                     Err(error) => job.written = Err(error),
                 }

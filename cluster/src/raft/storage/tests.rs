@@ -213,3 +213,24 @@ fn a_clock_that_was_set_back_does_not_hold_up_the_mark() {
     assert!(write(&mut log, &entries(3), at(0)));
     assert!(log.begin(at(-3600)).is_some());
 }
+
+/// Each snapshot made a busy log sync all that it was about to remove, and its appends waited for that.
+#[test]
+fn a_log_with_a_sync_interval_removes_compacted_blocks_without_syncing_them() {
+    let disk = SimDisk::new(1);
+    let open = || GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
+    let (mut log, _) = open();
+    log.set_sync_interval(Some(Duration::from_secs(120)), at(0));
+    let data: &str = "x".repeat(3 << 20).leak();
+    let mut writes = vec![LogWrite::HardState(HardState { term: Term(1), vote: None })];
+    writes.extend((0..4).map(|n| LogWrite::Append(entry(Position::new(n.min(1), n), 1, data))));
+    assert!(writes.chunks(1).all(|one| write(&mut log, one, at(0))));
+    let before = disk.sync_counts().files;
+    assert!(write(&mut log, &[LogWrite::Compact(snapshot(Position::new(1, 3)))], at(0)));
+    assert_eq!(disk.sync_counts().files, before + 1, "only the snapshot is synced");
+    assert!(!disk.exists(&dir(GROUP).join("msgs/3.blk")));
+
+    disk.power_loss();
+    let (_, found) = open();
+    assert!(found.snapshot == Position::new(1, 3) && found.condition != Condition::Sound);
+}

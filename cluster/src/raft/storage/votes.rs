@@ -5,7 +5,8 @@
 //! condition:
 //!
 //! ```text
-//! 0 u8 version · 1 u8 bit 0 damaged, bit 1 votes lost · 2 term and 10 index that the log had reached
+//! 0 u8 version · 1 u8 bit 0 damaged, bit 1 votes lost, bit 2 unsynced entries
+//! 2 term and 10 index that the log had reached
 //! 18 u32 length of term and vote · these · u32 length of members · these · XXH64 of what is before
 //! ```
 //!
@@ -28,6 +29,7 @@ use crate::raft::types::{Condition, Damage, HardState, PeerState, Position};
 const VERSION: u8 = 1;
 const DAMAGED: u8 = 1;
 const VOTES_LOST: u8 = 2;
+const UNSYNCED: u8 = 4;
 
 /// The files that hold a group's term, vote and members.
 #[derive(Debug)]
@@ -45,6 +47,8 @@ pub(super) struct Content {
     pub peers: Option<PeerState>,
     /// The log's condition as it was noted.
     pub condition: Condition,
+    /// Entries may have been confirmed that are not synced.
+    pub has_unsynced: bool,
 }
 
 impl VoteFiles {
@@ -70,12 +74,13 @@ impl VoteFiles {
             hard_state: settle_hard_state(term_and_vote, copy.hard_state),
             peers: settle_peers(peers.as_deref(), copy.peers),
             condition,
+            has_unsynced: copy.has_unsynced,
         };
         files.content = Content {
             // If the two differ, both are written again.
             hard_state: term_and_vote.filter(|_| !is_copied || term_and_vote == copy.hard_state),
             peers: peers.and_then(|peers| PeerState::decode(&peers).ok()),
-            condition,
+            ..settled
         };
         // The plain files are all that a Go server reads: they must not stay damaged.
         files.write(settled)?;
@@ -160,7 +165,7 @@ fn encode(content: &Content, seed: u64) -> Vec<u8> {
         Condition::Damaged(Damage { mark, votes_lost: false }) => (DAMAGED, mark),
         Condition::Damaged(Damage { mark, votes_lost: true }) => (DAMAGED | VOTES_LOST, mark),
     };
-    let mut out = vec![VERSION, flags];
+    let mut out = vec![VERSION, flags | if content.has_unsynced { UNSYNCED } else { 0 }];
     out.put_u64_le(mark.term.0);
     out.put_u64_le(mark.index.0);
     let hard_state = content.hard_state.as_ref().map(HardState::encode).unwrap_or_default();
@@ -197,5 +202,6 @@ fn decode(copy: &[u8], seed: u64) -> Option<Content> {
         hard_state: HardState::decode(hard_state),
         peers: PeerState::decode(peers).ok(),
         condition: if flags & DAMAGED == 0 { Condition::Sound } else { Condition::Damaged(damage) },
+        has_unsynced: flags & UNSYNCED != 0,
     })
 }

@@ -292,6 +292,9 @@ impl Group {
                 (Some(to), Incoming::AppendEntryResponse { response, reply })
             }
             Outgoing::Taken(_) => return,
+            Outgoing::Extension { to, message, reply } => {
+                (to, Incoming::Extension { message, reply, shard: None })
+            }
         };
         for (at, member) in self.members.iter().enumerate() {
             let listens = to.as_ref().is_none_or(|inbox| member.inboxes.contains(inbox));

@@ -100,13 +100,16 @@ fn last(group: &Group) -> Position {
 }
 
 #[test]
-fn every_entry_and_every_heartbeat_is_confirmed_by_itself() {
+fn every_entry_and_heartbeat_is_confirmed_but_not_a_commit_that_follows_at_once() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
     hear(&mut group, heartbeat(B, 1, (1, 2), 1), None);
-    assert_eq!(responses(&mut group), [confirmed(1, 1), confirmed(1, 2), confirmed(1, 2)]);
+    assert_eq!(responses(&mut group), [confirmed(1, 1), confirmed(1, 2)]);
     assert_eq!(commit(&group), 1);
+    group.run(Duration::from_millis(100));
+    hear(&mut group, heartbeat(B, 1, (1, 2), 1), None);
+    assert_eq!(responses(&mut group), [confirmed(1, 2)]);
 }
 
 #[test]

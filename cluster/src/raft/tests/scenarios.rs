@@ -7,7 +7,9 @@ use crate::raft::types::{
     Condition, Damage, EntryKind, Index, LogEvent, LogWrite, PeerId, PeerState, Position,
     Recovered, Term, VoteResponse,
 };
-use crate::raft::{Config, Effects, Incoming, Input, Notice, Outgoing, Raft, RaftError, State};
+use crate::raft::{
+    Config, Effects, Incoming, Input, Notice, Outgoing, Raft, RaftError, Safeguard, State,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -759,4 +761,31 @@ fn a_group_of_one_confirms_by_itself() {
     group.run(SECOND);
     assert_eq!(group.applied(leader), "a");
     assert_eq!(group.raft(leader).last(), Position::new(1, 2));
+}
+
+/// The simulator does not find this one.
+#[test]
+fn a_wiped_member_confirms_no_read_of_the_leader_that_it_has_helped_to_depose() {
+    for without in [None, Some(Safeguard::LostVotesConfirmNoReads)] {
+        let mut group = Group::new(3);
+        let deposed = group.leader().unwrap();
+        group.cut.insert(deposed);
+        group.wait_for("a successor", |group| group.leader().is_some());
+        let successor = group.leader().unwrap();
+        let wiped = 3 - deposed - successor;
+        group.propose(successor, "a");
+        group.run(SECOND / 10);
+        group.stop(wiped);
+        group.members[wiped].disk = Default::default();
+        group.cut = [successor].into();
+        let nothing = Recovered::nothing(peers(3), true);
+        group.start_from(wiped, &nothing, None, |config| config.without = without);
+        group.run(2 * SECOND);
+        let ticket = group.with(deposed, |raft, now, effects| {
+            raft.set_extensions(true);
+            raft.read(now, effects).unwrap()
+        });
+        group.run(SECOND);
+        assert_eq!(group.raft(deposed).can_read(ticket), without.is_some());
+    }
 }

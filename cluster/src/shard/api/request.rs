@@ -39,6 +39,10 @@ impl PendingRequest {
         PendingRequest { message: request.message.clone(), info: request.info.clone() }
     }
 
+    pub fn message(&self) -> &Incoming {
+        &self.message
+    }
+
     /// Calls `f` with the request, which decodes as it has before.
     pub fn resume(self, f: impl FnOnce(Request<'_>)) {
         if let Some(request) = Request::new(&self.message, self.info) {

@@ -24,9 +24,11 @@ use crate::raft::types::Index;
 use crate::shard::assets::Assets;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
+use crate::shard::groups::partners::Suspicion;
 use crate::shard::meta::reconcile::Reconciler;
 use crate::shard::monitor::info::show_asset;
 use crate::shard::monitor::usage::Usage;
+use crate::shard::replica::reads::{Read, is_strong};
 use crate::shard::{ClusterContext, Settings};
 use jetstream::api::command::{self, Command};
 use jetstream::api::error::{ApiError, ErrorKind};
@@ -444,6 +446,9 @@ impl Router {
             return;
         };
         let Some(asset) = asset_of(&call, &request.account) else { return };
+        if let Some(id) = assets.replicas().group_of(&asset, cx.engine) {
+            cx.groups.wake(id, Suspicion::Orphaned, cx.time, cx.out);
+        }
         if is_info(&call) && may_wait && assets.awaits_leader(&asset, cx) {
             // A restore or a step-down is confirmed before the election, and tools ask for the info at once.
             return self.wait(request, Awaited::Election(asset), cx);
@@ -661,6 +666,16 @@ impl Router {
                     self.back_up(asset.clone(), request, remote, until, assets, cx);
                 } else {
                     request.pass_on(cx);
+                }
+            }
+            Call::Stream { call: StreamCall::MessageGet, .. } => {
+                let stream = cx.engine.hosted(&asset.account, &asset.stream);
+                match stream.filter(|stream| is_strong(*stream, cx.engine)) {
+                    Some(stream) => {
+                        let read = Read::MessageGet(PendingRequest::new(request));
+                        assets.replicas().read(stream, read, cx);
+                    }
+                    None => request.pass_on(cx),
                 }
             }
             _ => {

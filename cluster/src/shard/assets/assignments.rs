@@ -26,6 +26,7 @@ use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::monitor::peer_changes;
+use crate::shard::replica::reads::{Reads, is_strong};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
 use jetstream::shard::{
@@ -306,9 +307,12 @@ impl Hosting {
                 let followed = self.follow_stream(new, old.as_deref(), attempt, assets, cx);
                 let (account, name) = (new.account(), new.name());
                 let Some(failure) = failure else { return followed };
+                let stream = asset(account, name, None);
                 if followed.is_pending() || cx.engine.openings().is_opening(account, name) {
-                    self.failures.record(asset(account, name, None), failure);
-                } else if cx.engine.hosted(account, name).is_some() {
+                    self.failures.record(stream, failure);
+                } else if cx.engine.hosted(account, name).is_some()
+                    && self.failures.get(&stream).is_none()
+                {
                     // Its consumers were skipped while it did not run.
                     cx.requeue(account, Some(name));
                 }
@@ -461,6 +465,9 @@ impl Hosting {
             if cx.with_stream(id, StreamEntry::spawn_replicate).unwrap_or(false) {
                 return Poll::Pending;
             }
+            // An assignment that has failed is tried again, so a full disk only delays the scale-up.
+            let replicated = cx.try_with_stream(id, StreamEntry::replicate_stream);
+            replicated.map_err(|error| ErrorKind::StreamUpdate.with(error))?;
             assets.join_stream(id, new, attempt.is_starting, cx);
         }
         Poll::Ready(Ok(id))
@@ -703,7 +710,12 @@ fn defers(
     let can_resume =
         (replica.replica_status().is_consistent && !is_ordered) || replica.removes_acknowledged();
     let stored = || cx.engine.files().stored_consumer(&stream.account, &stream.stream, name);
-    if replica.replica_status().is_current || (can_resume && stored().is_some()) {
+    let is_current = replica.replica_status().is_current;
+    if (is_current && !is_strong(id, cx.engine)) || (can_resume && stored().is_some()) {
+        return false;
+    }
+    let created = consumer.created.to_timestamp();
+    if is_current && Reads::may_start((group, id), (name, created), None, cx) {
         return false;
     }
     cx.changes.defer(stream, name, change.clone(), origin);

@@ -2,18 +2,18 @@
 //! a restart.
 //!
 //! Invariant: after a change of whether this server may lead, each group concerned is among the
-//! unchecked ones until it has followed.
+//! unchecked or the pending ones until it has followed.
 
 use super::Assets;
 use crate::meta::nodes::peer_id;
 use crate::meta::placement::shuffle;
-use crate::raft::Time;
 use crate::raft::types::PeerId;
+use crate::raft::{State, Time};
 use crate::shard::{ClusterContext, Settings, is_over_after};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::Placement;
 use jetstream::shard::GroupId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::PoisonError;
 
 /// Leader balancing starts this long after a server joins, by which time it has opened its groups.
@@ -23,10 +23,23 @@ const BALANCE_FOR: Time = Time::from_secs(60);
 /// A server transfers a group if, of the groups it shares with a peer, it leads this many more than the peer.
 const IMBALANCE: i64 = 3;
 
+/// A shard waits [`COUNT_INTERVAL`] for each so many groups before it counts them again, which takes milliseconds.
+const GROUPS_PER_COUNT: usize = 2_000;
+/// It hands over one more group after each count for so many groups.
+const GROUPS_PER_TRANSFER: usize = 100;
+const COUNT_INTERVAL: Time = Time::from_millis(250);
+
+/// Of the quiescent groups that a shard must give up, it transfers so many at once, and so many more at each tick
+/// without a backlog of writes. Each keeps three servers busy for seconds. Those that are left at a stop elect as
+/// after a kill.
+const FIRST_TRANSFERS: usize = if cfg!(test) { 8 } else { 256 };
+const TRANSFERS_PER_TICK: usize = if cfg!(test) { 2 } else { 32 };
+
 /// A round of leader balancing in progress.
 struct Balancing {
     from: Time,
     until: Time,
+    count_due: Time,
     /// Each group is handed over once: the successor may be an observer that does not take it.
     transferred: BTreeSet<GroupId>,
 }
@@ -36,6 +49,10 @@ pub(crate) struct Leadership {
     is_lame_duck: bool,
     /// The groups that have yet to follow a change of whether this server may lead.
     unchecked: BTreeSet<GroupId>,
+    /// Quiescent groups that this server still leads although it must not, those with clients first.
+    pending: VecDeque<GroupId>,
+    /// How many of them may be transferred now.
+    allowed_transfers: usize,
     /// This server extends another cluster's domain over a leafnode; the meta leader is in that cluster.
     is_meta_observer: bool,
     /// Accounts whose leafnode connection is down.
@@ -50,6 +67,8 @@ impl Leadership {
         Leadership {
             is_lame_duck: false,
             unchecked: BTreeSet::new(),
+            pending: VecDeque::new(),
+            allowed_transfers: FIRST_TRANSFERS,
             is_meta_observer: settings.is_observer,
             observed_accounts: BTreeSet::new(),
             observed_from: BTreeMap::new(),
@@ -64,9 +83,14 @@ impl Leadership {
     /// Schedules leader balancing, because a server has joined that leads nothing yet.
     pub fn balance_soon(&mut self, now: Time) {
         let from = now + BALANCE_AFTER;
-        self.balancing =
-            Some(Balancing { from, until: from + BALANCE_FOR, transferred: BTreeSet::new() });
+        self.balancing = Some(Balancing {
+            from,
+            until: from + BALANCE_FOR,
+            count_due: now,
+            transferred: BTreeSet::new(),
+        });
     }
+
     /// Sets whether this server extends its hub's domain. Returns whether that is a change.
     pub fn set_meta_observer(&mut self, observes: bool) -> bool {
         std::mem::replace(&mut self.is_meta_observer, observes) != observes
@@ -74,7 +98,7 @@ impl Leadership {
 
     /// Whether [`Leadership::check_observed`] has something to do.
     pub fn has_work(&self) -> bool {
-        !self.unchecked.is_empty()
+        !self.unchecked.is_empty() || (!self.pending.is_empty() && self.allowed_transfers > 0)
     }
 
     /// Whether this server must not lead a group.
@@ -100,7 +124,7 @@ impl Leadership {
     }
 
     /// Transfers leadership of all groups, and stops campaigning. The replicas keep running and count towards quorums.
-    /// Returns whether some groups are left for later turns.
+    /// Returns whether some groups are left for the next turn; see also [`FIRST_TRANSFERS`].
     pub fn enter_lame_duck(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) -> bool {
         if !std::mem::replace(&mut self.is_lame_duck, true) {
             self.unchecked = assets.registry().iter().map(|(id, _)| id).collect();
@@ -110,19 +134,32 @@ impl Leadership {
         self.check_observed(assets, cx)
     }
 
-    /// Makes the next groups follow a change of [`Leadership::must_observe`]. Returns whether any are left.
+    /// Makes the next groups follow a change of [`Leadership::must_observe`]. Returns [`Leadership::has_work`].
     pub fn check_observed(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) -> bool {
         let mut served = 0;
-        while !is_over_after(served, cx.out)
-            && let Some(id) = self.unchecked.pop_first()
-        {
+        while self.has_work() && !is_over_after(served, cx.out) {
             served += 1;
-            self.apply_observer_rules(id, assets, cx);
-            if !self.must_observe(id, assets, cx) {
-                cx.groups.set_observer(id, false, cx.time, cx.out);
+            if let Some(id) = self.unchecked.pop_first() {
+                self.check(id, assets, cx);
+            } else if let Some(id) = self.pending.pop_front() {
+                self.allowed_transfers -= 1;
+                self.apply_observer_rules(id, assets, cx);
             }
         }
-        !self.unchecked.is_empty()
+        self.has_work()
+    }
+
+    fn check(&mut self, id: GroupId, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+        let raft = cx.groups.raft(id);
+        if !self.must_observe(id, assets, cx) {
+            cx.groups.set_observer(id, false, cx.time, cx.out);
+        } else if !raft.is_some_and(|raft| raft.state() == State::Leader && raft.is_quiescent()) {
+            self.apply_observer_rules(id, assets, cx);
+        } else if assets.replicas().has_clients(id, cx.time) {
+            self.pending.push_front(id);
+        } else {
+            self.pending.push_back(id);
+        }
     }
 
     /// Keeps this server from leading the groups of an account, or lets it again (`jetstream_cluster_migrate`).
@@ -146,6 +183,10 @@ impl Leadership {
     }
 
     pub fn tick_observers(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+        if !cx.groups.has_backlog() {
+            self.allowed_transfers =
+                FIRST_TRANSFERS.min(self.allowed_transfers + TRANSFERS_PER_TICK);
+        }
         let due = self.observed_from.iter().filter(|(_, from)| **from <= cx.time);
         for account in due.map(|(account, _)| account.clone()).collect::<Vec<_>>() {
             self.set_observed(&account, true, assets, cx);
@@ -169,13 +210,17 @@ impl Leadership {
         self.check_observed(assets, cx);
     }
 
-    /// Hands one group over to the peer that leads the fewest of the groups that it shares with this server.
+    /// Hands groups over to the peer that leads the fewest of the groups that it shares with this server.
     pub fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         self.balancing.take_if(|balancing| balancing.until <= now);
-        let Some(balancing) = &self.balancing else { return };
-        // For each peer: how many more of the shared groups this server leads, and one that the peer could take.
-        let mut surplus: BTreeMap<PeerId, (i64, Option<GroupId>)> = BTreeMap::new();
+        let Some(balancing) = self.balancing.as_mut().filter(|it| it.count_due <= now) else {
+            return;
+        };
+        let groups = assets.replicas().count();
+        balancing.count_due = now + COUNT_INTERVAL * (groups / GROUPS_PER_COUNT) as u32;
+        // For each peer: how many more of the shared groups this server leads, and those that the peer could take.
+        let mut surplus: BTreeMap<PeerId, (i64, Vec<GroupId>)> = BTreeMap::new();
         for (id, group) in assets.registry().iter() {
             let Some(raft) = cx.groups.raft(id) else { continue };
             if let Some(leader) = raft.leader().filter(|leader| *leader != cx.own) {
@@ -186,13 +231,13 @@ impl Leadership {
                 && assets.migrations().status(id).is_none();
             for replica in raft.replicas().iter().filter(|r| raft.members().peers.contains(&r.peer))
             {
-                let (count, candidate) = surplus.entry(replica.peer).or_default();
+                let (count, candidates) = surplus.entry(replica.peer).or_default();
                 *count += 1;
                 let is_current = replica.lag == 0
                     && now < replica.last_seen + Time::from_secs(2)
                     && assets.replicas().catch_up_lag(id, replica.peer).is_none();
                 if is_free && is_current && cx.nodes.is_online(replica.peer) {
-                    *candidate = Some(id);
+                    candidates.push(id);
                 }
             }
         }
@@ -203,19 +248,24 @@ impl Leadership {
             surplus.iter().map(|(peer, (count, _))| (*peer, *count)).collect();
         by_shard.insert(cx.shard.index, own.clone());
         let total = |peer| by_shard.values().filter_map(|counts| counts.get(&peer)).sum::<i64>();
-        let offers =
-            surplus.into_iter().filter_map(|(peer, (_, id))| Some((total(peer), peer, id?)));
+        let offers = surplus
+            .into_iter()
+            .filter(|(_, (_, ids))| !ids.is_empty())
+            .map(|(peer, (_, ids))| (total(peer), peer, ids));
         let best = offers.max().filter(|_| balancing.from <= now);
-        let Some((IMBALANCE.., peer, id)) = best else { return };
+        let Some((excess @ IMBALANCE.., peer, mut ids)) = best else { return };
+        // Other servers hand over at the same time, so take only a part of the difference.
+        let limit = 1 + (groups / GROUPS_PER_TRANSFER).min(excess as usize / 8);
+        let ids = ids.split_off(ids.len().saturating_sub(limit));
+        let moved = ids.len() as i64;
         // Other shards must not hand over for the same surplus.
-        own.iter_mut().for_each(|(other, count)| *count -= if *other == peer { 2 } else { 1 });
+        own.iter_mut()
+            .for_each(|(other, count)| *count -= moved * if *other == peer { 2 } else { 1 });
         by_shard.insert(cx.shard.index, own);
         drop(by_shard);
-        if let Some(balancing) = &mut self.balancing {
-            balancing.transferred.insert(id);
-            balancing.until = now + BALANCE_FOR;
-        }
-        assets.transfer(id, Some(peer), cx);
+        balancing.transferred.extend(&ids);
+        balancing.until = now + BALANCE_FOR;
+        ids.into_iter().for_each(|id| assets.transfer(id, Some(peer), cx));
     }
 }
 

@@ -243,6 +243,7 @@ impl Assets {
                 } else if group.prefers_other {
                     cx.groups.call(id, time, cx.out, |raft, _| raft.postpone_campaign(time));
                 }
+                self.registry.opened(id, time);
             }
             GroupEvent::Leads(term) => {
                 let assigned = cx.meta.assigned_group(&group.asset, cx.nodes);

@@ -75,7 +75,14 @@ impl Registry {
     pub fn insert(&mut self, id: GroupId, replicated: Replicated, now: Time) {
         self.by_asset.insert(replicated.asset.clone(), id);
         self.groups.insert(id, replicated);
-        self.leader_changed(id, false, now);
+        self.leaderless.insert(id, Leaderless { since: now, next_report: Time::MAX });
+    }
+
+    /// Records that a group's log is open. Before that it cannot tell whether there is a quorum.
+    pub fn opened(&mut self, id: GroupId, now: Time) {
+        if let Some(leaderless) = self.leaderless.get_mut(&id) {
+            leaderless.next_report = now + QUORUM_LOST_AFTER;
+        }
     }
 
     pub fn remove(&mut self, id: GroupId) -> Option<Replicated> {
@@ -183,6 +190,8 @@ mod tests {
     #[test]
     fn a_lost_quorum_is_reported_at_intervals_by_a_server_that_can_tell() {
         let (mut registry, now) = (registry(&[("A", "S", None)]), QUORUM_LOST_AFTER);
+        assert_eq!(registry.take_lost_quorums(now, |_| true), []);
+        registry.opened(GroupId::new(1), Time::ZERO);
         assert_eq!(registry.take_lost_quorums(now, |_| false), []);
         assert_eq!(registry.take_lost_quorums(now, |_| true), [GroupId::new(1)]);
         assert_eq!(registry.take_lost_quorums(now, |_| true), []);

@@ -62,6 +62,12 @@ impl Opening {
         &self.options
     }
 
+    /// Whether the log is that of a consumer that was assigned before this server started. There may be 100,000 of them,
+    /// and none is of use without its stream.
+    pub fn is_of_restarted_consumer(&self) -> bool {
+        self.options.was_member && self.options.metadata.get("type") == Some("consumer")
+    }
+
     pub fn run(&mut self) {
         self.opened = Some(open(self.options.clone(), self.now));
     }

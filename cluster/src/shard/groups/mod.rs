@@ -8,6 +8,7 @@
 //! group leave in their order.
 
 pub(crate) mod job;
+pub(crate) mod partners;
 pub(crate) mod traffic_account;
 pub(crate) mod unapplied;
 
@@ -16,22 +17,27 @@ use crate::meta::convergence::Asset;
 use crate::meta::nodes::Nodes;
 use crate::raft::storage::{GroupLog, LogJob, LogOptions};
 use crate::raft::types::{
-    AppendEntryResponse, Entry, EntryKind, Found, Inbox, Index, LogEvent, LogRead, PeerId, Record,
-    Snapshot, Term, VoteRequest, VoteResponse,
+    AppendEntryResponse, Entry, EntryKind, Extension, ExtensionKind, Found, Inbox, Index, LogEvent,
+    LogRead, PeerId, PeerState, Record, Snapshot, Term, VoteRequest, VoteResponse,
 };
+use crate::raft::wire::EXTENSION_LEN;
 use crate::raft::{
     Config, Effects, Event, Incoming, Input, Notice, Outgoing, Raft, RaftError, Time,
 };
+use crate::raft::{Liveness, Parameters, State};
 use bytes::Bytes;
 use jetstream::disk::{SharedDisk, remove_dir_if_exists};
 use jetstream::shard::{GroupId, Host, Level, Outgoing as Message, ParallelFor, Target};
 use jetstream::store::error::StoreError;
 use jetstream::util::time::Timestamp;
 use job::Opening;
+use partners::{Partners, Suspicion};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use unapplied::Unapplied;
+use xxhash_rust::xxh64::xxh64;
 
 /// Bytes of entries that wait for the disk from which on a follower drops new ones and a leader proposes none.
 /// Both go on when the log has written them.
@@ -55,6 +61,12 @@ const MAX_HELD_RECORDS: usize = 2;
 const LONE_JOBS_PER_OPENING: u8 = 15;
 /// The most jobs of logs that one thread runs together. It bounds what one commit of the journal holds in memory.
 const MAX_SHARED_JOBS: usize = 256;
+/// The logs that may wait for the disk before elections and transfers slow down.
+const MAX_BACKLOG: usize = 128;
+/// The most idle logs that a stop closes. Each takes two syncs, and is complete without.
+const MAX_CLOSED_AT_STOP: usize = 1_024;
+/// How long a group's turn to hold an election lasts. One that has no quorum must not keep all others waiting.
+pub(super) const MAX_ELECTION: Time = Time::from_secs(5);
 /// Whom the log is read for when this server wants to know its own entries.
 const SELF: PeerId = PeerId([0; 8]);
 
@@ -107,9 +119,34 @@ struct Group {
     has_work: bool,
     /// Another thread has its files.
     is_out: bool,
+    /// The shards with which [`Partners`] has it.
+    partners: SmallVec<[u64; 2]>,
+    /// The end of its last turn to hold an election; see [`Groups::wake`].
+    elects_until: Time,
 }
 
 impl Group {
+    /// Whether its timers stand still until [`Groups::wake`]. It still votes, and follows a leader that it hears of.
+    fn awaits_election(&self, now: Time) -> bool {
+        self.origin.0.managed
+            && self.raft.state() != State::Leader
+            && !self.raft.has_live_leader(now)
+            && self.elects_until <= now
+    }
+
+    /// Makes `partners` agree with the engine. Returns whether that has changed anything.
+    fn update_partners(&mut self, id: GroupId, partners: &mut Partners) -> bool {
+        if self.raft.partners().map(Liveness::id).eq(self.partners.iter().copied()) {
+            return false;
+        }
+        self.partners.drain(..).for_each(|partner| partners.set(partner, id, None));
+        self.partners.extend(self.raft.partners().map(Liveness::id));
+        let last = self.raft.last();
+        let hash = xxh64(self.name.as_bytes(), last.term.0.rotate_left(40) ^ last.index.0);
+        self.partners.iter().for_each(|partner| partners.set(*partner, id, Some(hash)));
+        true
+    }
+
     /// Sends a message, unless it is large or waits behind a large one. Returns a record that a job must encode now.
     fn send_in_order(
         &mut self,
@@ -174,6 +211,8 @@ pub(crate) struct Groups {
     logs: VecDeque<GroupId>,
     /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait behind them.
     lone_jobs: VecDeque<(GroupId, LogJob)>,
+    /// The jobs of logs that have begun and not finished.
+    open_jobs: usize,
     /// See [`Groups::next_work`].
     shared_first: bool,
     /// See [`LONE_JOBS_PER_OPENING`].
@@ -181,6 +220,8 @@ pub(crate) struct Groups {
     /// See [`Groups::gives_way`].
     jobs_ahead: u8,
     openings: VecDeque<Opening>,
+    /// Openings that wait for all others.
+    late_openings: VecDeque<Opening>,
     /// The first of each group's unsent messages, until a job takes it.
     large_records: VecDeque<(GroupId, Arc<Record>)>,
     events: VecDeque<(GroupId, GroupEvent)>,
@@ -196,6 +237,18 @@ pub(crate) struct Groups {
     removing: Vec<PathBuf>,
     /// Openings that wait for the removal of an earlier log: a server can leave a group and join it again at once.
     postponed: Vec<Opening>,
+    partners: Partners,
+    /// Groups whose timers have stopped since [`Groups::take_suspects`].
+    leaderless: Vec<GroupId>,
+    /// The Go servers.
+    references: BTreeSet<PeerId>,
+}
+
+/// Whether none of the `references` is, or is about to be, in a group that has the `config` and so far the `members`.
+fn has_extensions(references: &BTreeSet<PeerId>, config: &Config, members: &PeerState) -> bool {
+    let is_known = members.peers.len() >= members.cluster_size as usize;
+    let mut peers = members.peers.iter().chain(&config.assigned);
+    references.is_empty() || (is_known && !peers.any(|peer| references.contains(peer)))
 }
 
 /// The subjects under which all members of a group are reached.
@@ -212,7 +265,8 @@ fn inbox(subject: &Bytes) -> Option<Inbox> {
 }
 
 impl Groups {
-    pub fn new(account: &str) -> Groups {
+    /// `shard` must be random.
+    pub fn new(account: &str, shard: u64) -> Groups {
         Groups {
             account: account.into(),
             groups: BTreeMap::new(),
@@ -226,10 +280,12 @@ impl Groups {
             active: BTreeSet::new(),
             logs: VecDeque::new(),
             lone_jobs: VecDeque::new(),
+            open_jobs: 0,
             shared_first: false,
             lone_turn: 0,
             jobs_ahead: 0,
             openings: VecDeque::new(),
+            late_openings: VecDeque::new(),
             large_records: VecDeque::new(),
             events: VecDeque::new(),
             ready: BTreeSet::new(),
@@ -238,6 +294,9 @@ impl Groups {
             removals: VecDeque::new(),
             removing: Vec::new(),
             postponed: Vec::new(),
+            partners: Partners::new(shard),
+            leaderless: Vec::new(),
+            references: BTreeSet::new(),
         }
     }
 
@@ -253,6 +312,8 @@ impl Groups {
         let doomed = self.leaving.values().chain(&self.removals).map(|(_, dir)| dir);
         if doomed.chain(&self.removing).any(|dir| *dir == opening.options().dir) {
             self.postponed.push(opening);
+        } else if opening.is_of_restarted_consumer() {
+            self.late_openings.push_back(opening);
         } else {
             self.openings.push_back(opening);
         }
@@ -287,7 +348,9 @@ impl Groups {
                 return self.events.push_back((id, GroupEvent::Failed(error.to_string())));
             }
         };
-        let Unopened { name, account, config, options } = unopened;
+        let Unopened { name, account, mut config, options } = unopened;
+        config.shard = self.partners.own();
+        config.has_extensions = has_extensions(&self.references, &config, &recovered.peers);
         for warning in log.take_warnings() {
             out.log(Level::Warn, &warning);
         }
@@ -332,6 +395,8 @@ impl Groups {
             reads: false,
             has_work: false,
             is_out: false,
+            partners: SmallVec::new(),
+            elects_until: Time::ZERO,
         };
         self.groups.insert(id, group);
         self.carry_out(id, effects, now, out);
@@ -418,7 +483,10 @@ impl Groups {
     pub fn find_lost_leaders(&mut self, out: &dyn Host) -> Vec<(GroupId, PeerId)> {
         let (mut seen, mut lost) = (BTreeMap::new(), BTreeSet::new());
         self.has_new_leader = false;
-        for (id, group) in &self.groups {
+        let awake = || self.awake().filter_map(|id| self.groups.get_key_value(&id));
+        // A leader whose groups are all quiescent stays known: it may be killed right after one has woken.
+        let known = self.reachable.values().filter_map(|id| self.groups.get_key_value(id));
+        for (id, group) in known.chain(awake()) {
             let Some((leader, inbox)) = group.raft.leader_inbox() else { continue };
             // Each account counts for itself: a wildcard subscription of a client looks like a leader's inbox.
             let leader = (leader, group.account.clone());
@@ -433,13 +501,77 @@ impl Groups {
         }
         let mut orphaned = Vec::new();
         for (leader, account) in lost.iter().filter(|leader| !seen.contains_key(leader)) {
-            let led = self.groups.iter().filter(|(_, group)| {
+            let led = awake().filter(|(_, group)| {
                 group.raft.leader() == Some(*leader) && group.account == *account
             });
             orphaned.extend(led.map(|(id, _)| (*id, *leader)));
         }
         self.reachable = seen;
         orphaned
+    }
+
+    /// The groups that have timers: all that are open, not quiescent, and not waiting for their turn to hold an election.
+    pub fn awake(&self) -> impl Iterator<Item = GroupId> {
+        self.due.iter().map(|(_, id)| *id)
+    }
+
+    /// Sets which servers are Go servers. Their groups use no extensions from now on.
+    pub fn set_references(&mut self, references: BTreeSet<PeerId>) {
+        if !references.is_subset(&self.references) {
+            self.partners.suspect_all();
+        }
+        self.references = references;
+    }
+
+    /// A Go server that is in a group, or assigned to it.
+    pub fn reference_in(&self, id: GroupId) -> Option<PeerId> {
+        let assigned = self.groups.get(&id).map_or(&[][..], |group| &group.origin.0.assigned);
+        self.peers(id).iter().chain(assigned).copied().find(|peer| self.references.contains(peer))
+    }
+
+    /// The subject of the heartbeats of other shards, for [`Groups::heartbeat_received`].
+    pub fn heartbeat_subject(&self) -> String {
+        self.partners.subject()
+    }
+
+    pub fn heartbeat_received(&mut self, payload: &[u8], now: Time) {
+        self.partners.received(payload, now);
+    }
+
+    /// The groups that may have to be woken, since the last call: quiescent ones, and those without a leader.
+    pub fn take_suspects(&mut self) -> Vec<(GroupId, Suspicion)> {
+        let mut suspects = self.partners.take_suspects();
+        suspects.extend(self.leaderless.drain(..).map(|id| (id, Suspicion::Orphaned)));
+        suspects
+    }
+
+    /// Wakes a quiescent group if the suspicion holds. If it did, or the group has no leader, the
+    /// group may hold elections for [`MAX_ELECTION`]. Returns whether it may.
+    pub fn wake(&mut self, id: GroupId, why: Suspicion, now: Time, out: &mut dyn Host) -> bool {
+        let elects = self.call(id, now, out, |raft, effects| {
+            let wakes = raft.is_orphaned(now) || (why == Suspicion::Differs && raft.is_quiescent());
+            if wakes {
+                raft.wake(now, effects);
+            }
+            wakes || !raft.has_live_leader(now)
+        });
+        let group = self.groups.get_mut(&id).filter(|_| elects == Some(true));
+        group.map(|group| group.elects_until = now + MAX_ELECTION).is_some()
+    }
+
+    /// See [`GroupLog::set_sync_interval`].
+    pub fn set_sync_interval(
+        &mut self,
+        id: GroupId,
+        interval: Option<Time>,
+        now: Timestamp,
+    ) -> bool {
+        let group = self.groups.get_mut(&id);
+        let is_change = group.is_some_and(|group| group.log.set_sync_interval(interval, now));
+        if is_change {
+            self.record_log_deadline(id);
+        }
+        is_change
     }
 
     /// The entries of a group that are not committed yet.
@@ -491,7 +623,7 @@ impl Groups {
             for kind in kinds {
                 subscribe(account, id, &subject(kind, &group.name), out);
             }
-            self.call(id, now, out, Raft::transport_changed);
+            self.call(id, now, out, |raft, effects| raft.transport_changed(now, effects));
         }
     }
 
@@ -517,6 +649,7 @@ impl Groups {
         let is_out = group.as_ref().is_some_and(|group| group.is_out) || is_opening;
         if let Some(group) = group {
             self.due.remove(&(group.deadline, id));
+            group.partners.into_iter().for_each(|partner| self.partners.set(partner, id, None));
         }
         self.ready.remove(&id);
         self.failing.remove(&id);
@@ -597,6 +730,8 @@ impl Groups {
         call: impl FnOnce(&mut Raft, &mut Effects) -> T,
     ) -> Option<T> {
         let group = self.groups.get_mut(&id)?;
+        let extends = has_extensions(&self.references, &group.origin.0, group.raft.members());
+        group.raft.set_extensions(extends);
         let mut effects = Effects::default();
         let result = call(&mut group.raft, &mut effects);
         self.carry_out(id, effects, now, out);
@@ -629,7 +764,14 @@ impl Groups {
 
     /// Tells a group which peers its assignment names.
     pub fn assign(&mut self, id: GroupId, peers: &[PeerId], now: Time, out: &mut dyn Host) {
-        self.call(id, now, out, |raft, effects| raft.assign(peers.to_vec(), now, effects));
+        let assigned = self.groups.get_mut(&id).map(|group| &mut group.origin.0.assigned);
+        let is_change = assigned.is_some_and(|it| std::mem::replace(it, peers.to_vec()) != peers);
+        self.call(id, now, out, |raft, effects| {
+            raft.assign(peers.to_vec(), now, effects);
+            if is_change {
+                raft.wake(now, effects);
+            }
+        });
     }
 
     /// Sets whether this server refrains from campaigning in a group.
@@ -667,7 +809,7 @@ impl Groups {
         out: &mut dyn Host,
     ) {
         let Some(group) = self.groups.get(&id) else { return };
-        let message = match read(group, to, reply, payload) {
+        let mut message = match read(group, to, reply, payload) {
             Ok(Some(message)) => message,
             Ok(None) => return,
             Err(error) => {
@@ -676,6 +818,11 @@ impl Groups {
                 return out.log(Level::Warn, &text);
             }
         };
+        if let Incoming::Extension { message, shard, .. } = &mut message
+            && matches!(message.kind, ExtensionKind::Quiesce | ExtensionKind::Quiesced)
+        {
+            *shard = self.partners.named(message.id, now);
+        }
         let is_entry = matches!(&message, Incoming::AppendEntry { record, .. } if !record.entry.entries.is_empty());
         // The member fetches what it has dropped when its disk has caught up.
         if !(is_entry && self.is_congested(id)) {
@@ -685,7 +832,7 @@ impl Groups {
 
     /// When [`Groups::tick`] has something to do.
     pub fn deadline(&self) -> Option<Time> {
-        self.due.first().map(|(at, _)| *at)
+        self.due.first().map(|(at, _)| *at).into_iter().chain(self.partners.deadline()).min()
     }
 
     /// When a log wants to be written to without having been asked.
@@ -694,13 +841,26 @@ impl Groups {
     }
 
     /// Does what has fallen due.
-    pub fn tick(&mut self, now: Time, wall: Timestamp, out: &mut dyn Host) {
+    pub fn tick(
+        &mut self,
+        parameters: &Parameters,
+        now: Time,
+        wall: Timestamp,
+        out: &mut dyn Host,
+    ) {
+        self.partners.tick(&self.account, parameters, now, out);
         let mut served = 0;
         while let Some((at, id)) = self.due.first().copied()
             && at <= now
             && !is_over_after(served, out)
         {
             served += 1;
+            if let Some(group) = self.groups.get_mut(&id).filter(|it| it.awaits_election(now)) {
+                group.deadline = Time::MAX;
+                self.due.pop_first();
+                self.leaderless.push(id);
+                continue;
+            }
             self.step(id, Input::Time, now, out);
             if self.due.contains(&(at, id)) {
                 // It wants to be called at once again: others come first.
@@ -740,11 +900,17 @@ impl Groups {
         }
     }
 
+    /// Whether so many logs wait for the disk that further elections would only time out.
+    pub fn has_backlog(&self) -> bool {
+        self.logs.len() + self.open_jobs > MAX_BACKLOG
+    }
+
     /// Whether [`Groups::next_work`] has something.
     pub fn has_work(&self) -> bool {
         !self.logs.is_empty()
             || !self.lone_jobs.is_empty()
             || !self.openings.is_empty()
+            || !self.late_openings.is_empty()
             || !self.large_records.is_empty()
             || !self.removals.is_empty()
     }
@@ -772,7 +938,8 @@ impl Groups {
         if let Some((id, record)) = self.large_records.pop_front() {
             Some(GroupWork::Encode { id, record, payload_crlf: None })
         } else if (self.lone_turn == 0 || self.lone_jobs.is_empty())
-            && let Some(opening) = self.openings.pop_front()
+            && let Some(opening) =
+                self.openings.pop_front().or_else(|| self.late_openings.pop_front())
         {
             Some(GroupWork::Open(Box::new(opening)))
         } else if let Some(job) = self.lone_jobs.pop_front() {
@@ -794,6 +961,7 @@ impl Groups {
             group.has_work = false;
             if let Some(job) = group.log.begin(now) {
                 (group.is_out, group.unwritten_bytes) = (true, 0);
+                self.open_jobs += 1;
                 if job.shares_syncs() {
                     jobs.push((id, job));
                 } else {
@@ -816,6 +984,7 @@ impl Groups {
                 return self.send_encoded(id, &record, payload_crlf, now, out);
             }
         };
+        self.open_jobs -= jobs.len();
         for (id, job) in jobs {
             let Some(group) = self.groups.get_mut(&id) else {
                 self.returned(id);
@@ -925,13 +1094,14 @@ impl Groups {
             self.large_records
                 .extend(group.send_in_order(id, message, now, out).map(|it| (id, it)));
         }
+        let has_new_partners = group.update_partners(id, &mut self.partners);
         if group.holds_too_much(now) {
             self.send_held(id, out);
         }
         if has_work {
             self.record_work(id);
         }
-        if has_work || !events.is_empty() {
+        if has_work || has_new_partners || !events.is_empty() {
             self.active.insert(id);
         }
         for event in events {
@@ -997,7 +1167,9 @@ impl Groups {
     pub fn stop(&mut self, now: Timestamp, spread: &ParallelFor) {
         let begun = std::mem::take(&mut self.lone_jobs);
         self.run_at_once(begun, spread);
+        let mut closed = 0..MAX_CLOSED_AT_STOP;
         let groups = self.groups.iter_mut();
+        let groups = groups.filter(|(_, it)| !it.log.only_closes() || closed.next().is_some());
         let last = groups.filter_map(|(id, group)| Some((*id, group.log.begin_last(now)?)));
         let last: Vec<_> = last.collect();
         self.run_at_once(last, spread);
@@ -1062,7 +1234,12 @@ fn read(
         let name = to.strip_prefix(b"$NRG.").and_then(|rest| rest.strip_prefix(kind.as_bytes()));
         name.and_then(|rest| rest.strip_prefix(b".")) == Some(group.name.as_bytes())
     };
-    Ok(Some(if is_of("AE") {
+    let is_inbox =
+        || [group.raft.vote_inbox(), group.raft.append_inbox()].iter().any(|it| it.0 == to);
+    Ok(Some(if payload.len() == EXTENSION_LEN && (is_of("V") || is_inbox()) {
+        let Some(reply) = reply else { return Ok(None) };
+        Incoming::Extension { message: Extension::decode(payload)?, reply, shard: None }
+    } else if is_of("AE") {
         Incoming::AppendEntry {
             record: Arc::new(Record::decode(payload.clone())?),
             reply,
@@ -1113,6 +1290,10 @@ fn send(account: &str, id: GroupId, group: &Group, message: &Outgoing, out: &mut
             deliver(&to.0, reply, &response.encode());
         }
         Outgoing::Taken(to) => deliver(&to.0, &none, b""),
+        Outgoing::Extension { to, message, reply } => match to {
+            Some(to) => deliver(&to.0, &reply.0, &message.encode()),
+            None => deliver(subject("V", &group.name).as_bytes(), &reply.0, &message.encode()),
+        },
     }
 }
 

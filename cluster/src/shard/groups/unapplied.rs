@@ -124,3 +124,60 @@ impl Unapplied {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{AppendEntry, Entry, EntryKind, Position, Term};
+
+    fn entry(index: u64, term: u64, bytes: usize) -> Arc<Record> {
+        Arc::new(Record::new(AppendEntry {
+            leader: None,
+            term: Term(term),
+            commit: Index(0),
+            previous: Position { term: Term(1), index: Index(index - 1) },
+            entries: vec![Entry { kind: EntryKind::Normal, data: vec![0; bytes].into() }],
+            sender_term: Term(0),
+        }))
+    }
+
+    fn with(entries: impl IntoIterator<Item = Arc<Record>>) -> Unapplied {
+        let mut unapplied = Unapplied::after(Index(0));
+        entries.into_iter().for_each(|entry| _ = unapplied.record(&LogWrite::Append(entry)));
+        unapplied
+    }
+
+    /// Index and term of all that is handed over.
+    fn taken(unapplied: &mut Unapplied) -> Vec<(u64, u64)> {
+        let records = std::iter::from_fn(|| unapplied.take());
+        records.map(|record| (index_of(&record).0, record.entry.term.0)).collect()
+    }
+
+    #[test]
+    fn only_committed_entries_are_handed_over_and_none_that_was_truncated() {
+        let mut unapplied = with((1..=3).map(|index| entry(index, 1, 0)));
+        unapplied.commit(Index(1));
+        assert_eq!(taken(&mut unapplied), [(1, 1)]);
+        unapplied.record(&LogWrite::Truncate(Index(1)));
+        unapplied.record(&LogWrite::Append(entry(2, 2, 0)));
+        unapplied.commit(Index(2));
+        assert_eq!((taken(&mut unapplied), unapplied.missing()), (vec![(2, 2)], None));
+    }
+
+    #[test]
+    fn entries_that_have_left_the_memory_are_read_again_and_come_first() {
+        let mut unapplied = with([entry(1, 1, 0), entry(2, 1, KEPT_BYTES), entry(3, 1, 0)]);
+        unapplied.commit(Index(3));
+        assert_eq!(taken(&mut unapplied), []);
+        assert_eq!(unapplied.missing(), Some((Index(1), Index(2))));
+        unapplied.add_read([2, 1, 1, 2].map(|index| entry(index, 1, 0)).into());
+        assert_eq!(taken(&mut unapplied), [(1, 1), (2, 1), (3, 1)]);
+    }
+
+    #[test]
+    fn a_snapshot_counts_only_if_it_is_ahead_of_the_owner() {
+        let mut unapplied = Unapplied::after(Index(5));
+        assert!(!unapplied.restore(Index(5)) && unapplied.restore(Index(7)));
+        assert_eq!((unapplied.handed_over(), unapplied.missing()), (Index(7), None));
+    }
+}

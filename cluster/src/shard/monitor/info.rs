@@ -13,8 +13,10 @@ use crate::shard::context::Services;
 use crate::shard::exchange::Shards;
 use crate::shard::groups::Groups;
 use crate::shard::meta::state::Meta;
+use crate::shard::replica::reads::is_strong;
 use crate::shard::{ClusterContext, Settings};
 use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
+use jetstream::guarantees::answering_mirror;
 use jetstream::shard::{AssetId, GroupId, Shard, StreamView};
 use jetstream::util::time::Timestamp;
 
@@ -200,7 +202,15 @@ pub(crate) fn show_asset(
         return;
     };
     let config = &stream.assignment.stream.config;
+    let stale_reads = || {
+        let reference = assets.replicas().group_id(local).and_then(|id| cx.groups.reference_in(id));
+        let streams = cx.meta.assignments().streams(&asset.account);
+        reference.map(|peer| format!("{} is a Go server", cx.nodes.name(peer))).or_else(|| {
+            answering_mirror(&asset.stream, streams.map(|found| &found.assignment.stream.config))
+        })
+    };
     let view = StreamView {
+        stale_reads: is_strong(local, cx.engine).then(stale_reads).flatten(),
         cluster,
         consumers: stream.consumers.len() as u64,
         alternates: client

@@ -6,11 +6,14 @@
 //!   only one that can win, and as the leader it passes that log to a member that has the messages.
 //! - A replica that failed for a full disk tries again.
 //!
-//! Busy and troubled replicas are checked four times a second, idle ones once: a server may have thousands.
+//! Busy and troubled replicas are checked four times a second, idle ones once: a server may have thousands. Quiescent
+//! consumers are checked only when something has happened to them or their stream. Quiescent streams stay in the
+//! sweep, because their stores can fail without an entry.
 //!
 //! Invariant: a check or a sweep reaches all its replicas before the next one of its kind begins.
 
-use super::{Replicas, Worklists, pull_requests};
+use super::consumers::{BEHIND_FOR, ConsumerReplica};
+use super::{Replicas, Worklists};
 use crate::raft::types::PeerId;
 use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
@@ -22,6 +25,8 @@ use std::collections::{BTreeSet, VecDeque};
 const INTERVAL: Time = Time::from_millis(250);
 /// How often all replicas are checked.
 const SWEEP_INTERVAL: Time = Time::from_secs(1);
+/// The quiescent consumers of a stream that is behind are checked after so many sweeps. After a start, that may be all.
+const SWEEPS_PER_CONSUMER_CHECK: u64 = 4;
 /// The maximum number of replicas that a sweep, or a check of the busy ones, visits in one turn.
 const MAX_SWEPT_PER_TURN: usize = 256;
 
@@ -38,12 +43,23 @@ pub(super) struct CheckSchedule {
     unswept: VecDeque<GroupId>,
     /// Counts the sweeps, to spread the snapshots of idle groups over them.
     sweeps: u64,
+    /// The next sweep also visits the quiescent consumers.
+    includes_quiescent: bool,
 }
 
 impl CheckSchedule {
     /// Includes a replica in the next check.
     pub fn watch(&mut self, id: GroupId) {
         self.watched.insert(id);
+    }
+
+    /// Has a replica checked in the next turn.
+    pub fn check_now(&mut self, id: GroupId) {
+        self.unchecked.insert(id);
+    }
+
+    pub fn include_quiescent(&mut self) {
+        self.includes_quiescent = true;
     }
 
     pub fn deadline(&self) -> Time {
@@ -73,9 +89,10 @@ impl CheckSchedule {
         }
     }
 
-    /// Begins to check `all` replicas.
-    fn begin_sweep(&mut self, active: BTreeSet<GroupId>, all: Vec<GroupId>, now: Time) {
-        (self.watched, self.unswept) = (active, all.into());
+    /// Begins to check `all` replicas, the watched ones and the `active` ones.
+    fn begin_sweep(&mut self, active: BTreeSet<GroupId>, mut all: BTreeSet<GroupId>, now: Time) {
+        all.extend(self.watched.union(&active));
+        (self.watched, self.unswept) = (active, all.into_iter().collect());
         self.sweep_due = now + SWEEP_INTERVAL;
         self.sweeps += 1;
     }
@@ -85,15 +102,18 @@ impl Replicas {
     /// Does the checks that are due. For `is_settling` see [`trusts_assignments`].
     pub fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         for id in cx.work.pulls.take_due(cx.time) {
-            if let Some(replica) = self.consumers.get(&id).filter(|replica| replica.delivers())
-                && let Some(entry) = cx.engine.consumer(replica.consumer())
-            {
-                pull_requests::send(id, replica.group(), &entry.open_requests(), cx);
+            if let Some(replica) = self.consumers.get_mut(&id) {
+                replica.send_requests(cx);
             }
         }
+        self.wake_suspects(cx);
         let Some(is_sweep) = cx.work.checks.take_due(cx.time) else {
             return self.check_step(is_settling, cx);
         };
+        cx.work.reads.forget_starts(cx.time);
+        let is_electing =
+            |id| cx.groups.raft(id).is_some_and(|raft| !raft.has_live_leader(cx.time));
+        cx.work.wakeups.end_elections(cx.time, is_electing);
         if is_sweep || !cx.groups.reaches_leaders(cx.out) {
             for (id, leader) in cx.groups.find_lost_leaders(cx.out) {
                 // A leader that has moved to another account looks like one that is gone.
@@ -114,11 +134,30 @@ impl Replicas {
         self.digests.step(&self.streams, cx);
         let active = cx.groups.take_active();
         if is_sweep {
-            cx.work.checks.begin_sweep(active, self.groups(), cx.time);
+            let mut all: BTreeSet<_> =
+                self.streams.keys().copied().chain(cx.groups.awake()).collect();
+            if std::mem::take(&mut cx.work.checks.includes_quiescent) {
+                all.extend(self.consumers.keys());
+            }
+            cx.work.checks.begin_sweep(active, all, cx.time);
             self.sweep_step(is_settling, cx);
         } else {
             cx.work.checks.begin_check(active);
             self.check_step(is_settling, cx);
+        }
+    }
+
+    /// Wakes the next groups that have no leader, have lost a partner or disagree with it.
+    fn wake_suspects(&self, cx: &mut ClusterContext<'_>) {
+        cx.work.wakeups.extend(cx.groups.take_suspects());
+        cx.work.wakeups.set_backlog(cx.groups.has_backlog());
+        let now = cx.time;
+        for _ in 0..MAX_SWEPT_PER_TURN {
+            if !cx.work.wakeups.has_work() {
+                return;
+            }
+            let wake = |id, why| cx.groups.wake(id, why, now, cx.out);
+            cx.work.wakeups.step(now, |id| self.has_clients(id, now), wake);
         }
     }
 
@@ -138,13 +177,39 @@ impl Replicas {
             let Some(id) = cx.work.checks.unswept.pop_front() else { return };
             self.choose_traffic_account(id, cx);
             self.check_one(id, is_settling, cx);
-            if cx.work.checks.sweeps.wrapping_add(id.get()).is_multiple_of(period.max(1)) {
-                self.compact(id, cx);
+            let turn = cx.work.checks.sweeps.wrapping_add(id.get());
+            if turn.is_multiple_of(period.max(1)) {
+                self.compact_if_worthwhile(id, cx);
+            }
+            if turn.is_multiple_of(SWEEPS_PER_CONSUMER_CHECK)
+                && self.stream(id).is_some_and(|it| it.is_behind(Time::ZERO, BEHIND_FOR, cx))
+            {
+                // Unused ones stay where they are: thousands of transfers would hold up the stream's recovery.
+                let now = cx.time;
+                self.watch_consumers(id, |it| it.leads() && it.has_clients(now), cx);
             }
         }
     }
 
+    /// Includes the `chosen` consumers in the next check, if `id` is the group of a stream.
+    fn watch_consumers(
+        &self,
+        id: GroupId,
+        chosen: impl Fn(&ConsumerReplica) -> bool,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        let Some(entry) = self.stream(id).and_then(|it| cx.engine.entry(it.stream())) else {
+            return;
+        };
+        let groups = entry.consumers().ids().filter_map(|consumer| self.group_id(consumer));
+        let groups = groups.filter(|id| self.consumer(*id).is_some_and(&chosen));
+        groups.for_each(|id| cx.work.checks.watch(id));
+    }
+
     fn check_one(&mut self, id: GroupId, is_settling: bool, cx: &mut ClusterContext<'_>) {
+        if self.follow_sync_interval(id, cx) {
+            self.watch_consumers(id, |_| true, cx);
+        }
         if let Some(replica) = self.streams.get_mut(&id) {
             if !replica.check(is_settling, cx) {
                 cx.work.checks.watch(id);

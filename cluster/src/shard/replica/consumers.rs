@@ -8,6 +8,7 @@
 use super::checks::ready_successor;
 use super::propose::propose_all;
 use super::pull_requests::{self, MAX_KEPT};
+use super::reads::Reads;
 use super::streams::StreamReplica;
 use crate::entries::consumer;
 use crate::meta::assignment::ConsumerAssignment;
@@ -24,10 +25,15 @@ use jetstream::stream::Stream;
 use std::sync::Arc;
 
 /// How long a consumer's leader keeps leading while its replica of the stream is not current.
-const BEHIND_FOR: Time = Time::from_secs(10);
+pub(super) const BEHIND_FOR: Time = Time::from_secs(10);
 /// How long a leader waits for pending messages that a current stream replica lacks. They never
 /// come if all replicas have lost them.
 const MAX_PENDING_WAIT: Time = Time::from_secs(10);
+
+/// A consumer counts as in use for this long after its creation, and after a pull request had to wait.
+const IN_USE_FOR: Time = Time::from_secs(60);
+/// The operations for which a quiescent consumer takes a snapshot. Fewer are replayed sooner than one is written.
+const QUIESCENT_OPERATIONS: usize = 64;
 
 /// This server's replica of a consumer.
 pub(crate) struct ConsumerReplica {
@@ -48,6 +54,9 @@ pub(crate) struct ConsumerReplica {
     delivers: bool,
     /// The reply subjects of the pull requests that the leader holds.
     requests: Vec<Bytes>,
+    /// When the leader last told of any, or the consumer was created.
+    used_at: Option<Time>,
+    is_push: bool,
     /// Operations applied since the last snapshot.
     operations: usize,
     /// The last entry in the snapshot that a task encodes.
@@ -61,6 +70,7 @@ impl ConsumerReplica {
         id: GroupId,
         consumer: ConsumerId,
         assignment: &ConsumerAssignment,
+        is_starting: bool,
         now: Time,
     ) -> ConsumerReplica {
         let (account, stream, name) = (assignment.account(), &assignment.stream, &assignment.name);
@@ -75,6 +85,8 @@ impl ConsumerReplica {
             elected_at: now,
             delivers: false,
             requests: Vec::new(),
+            used_at: (!is_starting).then_some(now),
+            is_push: !assignment.consumer.config.deliver_subject.is_empty(),
             operations: 0,
             encoding: None,
             decoding: None,
@@ -110,12 +122,25 @@ impl ConsumerReplica {
         self.failure.as_deref()
     }
 
+    /// Whether a client may be waiting for this consumer.
+    pub(super) fn has_clients(&self, now: Time) -> bool {
+        self.is_push
+            || !self.requests.is_empty()
+            || self.used_at.is_some_and(|at| now < at + IN_USE_FOR)
+    }
+
     /// Whether the next record can be applied.
     pub(super) fn can_apply(&self) -> bool {
         self.decoding.is_none()
     }
 
-    pub(super) fn on_event(&mut self, event: GroupEvent, cx: &mut ClusterContext<'_>) {
+    /// `stream` is the group of its stream.
+    pub(super) fn on_event(
+        &mut self,
+        event: GroupEvent,
+        stream: Option<GroupId>,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let (id, time) = (self.consumer, cx.time);
         match event {
             GroupEvent::Opened(snapshot) => {
@@ -133,7 +158,7 @@ impl ConsumerReplica {
                 let text = format!("JetStream cluster new consumer leader for {}", self.label);
                 cx.out.log(Level::Info, &text);
                 self.elected_at = time;
-                self.start_delivering(cx);
+                self.start_delivering(stream, cx);
             }
             GroupEvent::Follows => {
                 (self.leads, self.delivers) = (None, false);
@@ -152,7 +177,7 @@ impl ConsumerReplica {
 
     /// Lets an elected leader deliver once the local stream replica is readable: a consumer treats a missing message as
     /// deleted.
-    pub(super) fn start_delivering(&mut self, cx: &mut ClusterContext<'_>) {
+    fn start_delivering(&mut self, group: Option<GroupId>, cx: &mut ClusterContext<'_>) {
         let id = self.consumer;
         let Some(stream) = cx.engine.entry(id).map(StreamEntry::id) else { return };
         let replica_status =
@@ -166,6 +191,13 @@ impl ConsumerReplica {
             && (replica_status.is_current
                 || cx.engine.consumer(id).is_some_and(ConsumerEntry::has_start));
         if self.leads.is_none() || self.delivers || self.failure.is_some() || !is_ready {
+            return;
+        }
+        let new = cx.engine.consumer(id).filter(|entry| !entry.has_start());
+        if let Some((group, (name, created))) =
+            group.zip(new.map(|it| (it.name().to_owned(), it.created())))
+            && !Reads::may_start((group, stream), (&name, created), Some(self.id), cx)
+        {
             return;
         }
         self.delivers = true;
@@ -278,6 +310,12 @@ impl ConsumerReplica {
         }
     }
 
+    /// Whether a snapshot that nobody waits for is worth writing.
+    pub(super) fn is_worth_compacting(&self, cx: &ClusterContext<'_>) -> bool {
+        self.operations >= QUIESCENT_OPERATIONS
+            || !cx.groups.raft(self.id).is_some_and(|raft| raft.is_quiescent())
+    }
+
     /// Takes a snapshot, if the log has entries and all of them are applied.
     pub(super) fn compact(&mut self, cx: &mut ClusterContext<'_>) {
         let Some((index, _)) = cx.groups.compactable(self.id) else { return };
@@ -319,8 +357,19 @@ impl ConsumerReplica {
         cx.groups.step_down(self.id, successor, cx.time, cx.out);
     }
 
+    /// Tells the followers which pull requests wait, if this replica delivers.
+    pub(super) fn send_requests(&mut self, cx: &mut ClusterContext<'_>) {
+        if let Some(entry) = cx.engine.consumer(self.consumer).filter(|_| self.delivers) {
+            self.used_at = Some(cx.time);
+            pull_requests::send(self.id, &self.group, &entry.open_requests(), cx);
+        }
+    }
+
     /// Replaces the pull requests that this follower keeps for the leader.
-    pub(super) fn keep_requests(&mut self, replies: Vec<Bytes>) {
+    pub(super) fn keep_requests(&mut self, replies: Vec<Bytes>, now: Time) {
+        if !replies.is_empty() || !self.requests.is_empty() {
+            self.used_at = Some(now);
+        }
         self.requests = replies;
     }
 
@@ -330,10 +379,16 @@ impl ConsumerReplica {
         stream: Option<&StreamReplica>,
         cx: &mut ClusterContext<'_>,
     ) -> bool {
-        if cx.groups.raft(self.id).is_none_or(|raft| raft.state() != State::Leader) {
+        let Some(raft) = cx.groups.raft(self.id) else { return true };
+        let leads = raft.state() == State::Leader;
+        // No sweep comes by while it is quiescent.
+        if raft.is_quiescent() && self.is_worth_compacting(cx) {
+            self.compact(cx);
+        }
+        if !leads {
             return true;
         }
-        self.start_delivering(cx);
+        self.start_delivering(stream.map(StreamReplica::id), cx);
         let is_behind = stream.is_some_and(|it| it.is_behind(self.elected_at, BEHIND_FOR, cx));
         if !is_behind && self.failure.is_none() {
             return self.delivers;

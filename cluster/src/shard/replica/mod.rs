@@ -15,8 +15,10 @@ pub(crate) mod disk_reserve;
 mod propose;
 pub(crate) mod publish_credit;
 pub(crate) mod pull_requests;
+pub(crate) mod reads;
 pub(crate) mod scrub;
 pub(crate) mod streams;
+mod wakeups;
 
 use super::ClusterContext;
 use super::assets::local_id;
@@ -43,11 +45,13 @@ use jetstream::store::error::StoreResult;
 use jetstream::types::StreamState;
 use propose::Proposers;
 use pull_requests::NewPulls;
+use reads::Reads;
 use scrub::ScrubCursor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use streams::repair::{self, RepairCounts};
 use streams::{StreamReplica, StreamReplicas};
+use wakeups::Wakeups;
 use xxhash_rust::xxh64::xxh64;
 
 /// What replicas leave for later turns, and the few facts that they share. It leads to no replica.
@@ -66,6 +70,8 @@ pub(crate) struct Worklists {
     proposers: Proposers,
     pulls: NewPulls,
     checks: CheckSchedule,
+    wakeups: Wakeups,
+    reads: Reads,
     repairs: RepairCounts,
     full_servers: FullServers,
     /// The value of [`checks::trusts_assignments`] that streams were last given.
@@ -77,6 +83,11 @@ impl Worklists {
         self.repairs
     }
 
+    /// Has the next sweep also visit the quiescent groups, because they may belong in another account.
+    pub fn review_traffic_accounts(&mut self) {
+        self.checks.include_quiescent();
+    }
+
     /// The catch-ups that wait for messages.
     #[cfg(test)]
     pub fn open_catch_ups(&self) -> usize {
@@ -85,7 +96,9 @@ impl Worklists {
 
     /// When [`Replicas::check`] or [`Replicas::propose_changes`] has something to do.
     pub fn deadline(&self) -> Time {
-        let others = [self.pulls.deadline(), self.proposers.deadline()];
+        let wakeups = self.wakeups.has_work().then_some(Time::ZERO);
+        let others =
+            [self.pulls.deadline(), self.proposers.deadline(), self.reads.deadline(), wakeups];
         others.into_iter().flatten().fold(self.checks.deadline(), Time::min)
     }
 }
@@ -151,6 +164,11 @@ impl Replicas {
         (streams, self.consumers.values().filter(|replica| !replica.leads()).count())
     }
 
+    /// Whether a client may be waiting for a group. That is taken for granted with a stream.
+    pub fn has_clients(&self, id: GroupId, now: Time) -> bool {
+        self.consumer(id).is_none_or(|replica| replica.has_clients(now))
+    }
+
     /// How many sequences a replica on another server still has to fetch from this one.
     pub fn catch_up_lag(&self, id: GroupId, peer: PeerId) -> Option<u64> {
         self.senders.lag(id, &peer.to_string())
@@ -197,7 +215,8 @@ impl Replicas {
         let id = open_group(&assignment.group, &labels, is_starting, cx);
         self.groups_of.insert(consumer.into(), id);
         self.consumer_groups.insert(assignment.group.name.clone(), id);
-        self.consumers.insert(id, ConsumerReplica::new(id, consumer, assignment, cx.time));
+        let replica = ConsumerReplica::new(id, consumer, assignment, is_starting, cx.time);
+        self.consumers.insert(id, replica);
         self.choose_traffic_account(id, cx);
         id
     }
@@ -227,6 +246,19 @@ impl Replicas {
         }
     }
 
+    /// The group of the stream that the consumer of the group `id` reads.
+    fn stream_group_of(&self, id: GroupId, engine: &Shard) -> Option<GroupId> {
+        self.group_id(engine.entry(self.consumer(id)?.consumer())?.id())
+    }
+
+    /// Gives a group's log the `sync_interval` of its stream. Returns whether that is a change.
+    fn follow_sync_interval(&self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
+        let of_consumer = || Some(cx.engine.entry(self.consumer(id)?.consumer())?.id());
+        let stream = self.stream(id).map(StreamReplica::stream).or_else(of_consumer);
+        let commit = stream.and_then(|it| Some(cx.engine.stream(it)?.guarantees().commit));
+        commit.is_some_and(|commit| cx.groups.set_sync_interval(id, commit.interval(), cx.now))
+    }
+
     /// Returns whether the group has moved to another account; see [`traffic_account`].
     fn choose_traffic_account(&self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
         let of_stream = self.stream(id).map(StreamReplica::account);
@@ -235,8 +267,12 @@ impl Replicas {
     }
 
     pub fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
+        if matches!(event, GroupEvent::Opened(_)) {
+            self.follow_sync_interval(id, cx);
+        }
+        let stream = self.stream_group_of(id, cx.engine);
         if let Some(replica) = self.consumers.get_mut(&id) {
-            replica.on_event(event, cx);
+            replica.on_event(event, stream, cx);
         } else if let Some(replica) = self.streams.get_mut(&id) {
             replica.on_event(event, cx);
         }
@@ -285,6 +321,13 @@ impl Replicas {
             replica.compact(cx);
         } else if let Some(replica) = self.streams.get_mut(&id) {
             replica.compact(cx);
+        }
+    }
+
+    /// The same, except for a quiescent consumer with a short log.
+    pub fn compact_if_worthwhile(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+        if self.consumer(id).is_none_or(|replica| replica.is_worth_compacting(cx)) {
+            self.compact(id, cx);
         }
     }
 
@@ -372,7 +415,7 @@ impl Replicas {
                 && let Some(id) = self.consumer_groups.get(group)
                 && let Some(replica) = self.consumers.get_mut(id)
             {
-                replica.keep_requests(replies);
+                replica.keep_requests(replies, cx.time);
             }
         } else if let Some(id) = cx.work.inboxes.get(subject) {
             if let Some(replica) = self.streams.get_mut(id) {

@@ -114,3 +114,21 @@ fn a_disk_that_stays_full_is_not_reported_at_every_retry() {
         assert_eq!(cluster.content("S").len(), 1);
     }
 }
+
+#[test]
+fn a_stream_that_is_scaled_up_on_a_full_disk_gets_its_replicas_when_there_is_room() {
+    for free in [0, 4_000, 20_000] {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+        let full = cluster.leading("S");
+        cluster.fill(0..1);
+        leave_free(&cluster, full, free);
+        publish(&mut cluster, "s.a", 1);
+        cluster.begin_edit(json!({ "num_replicas": 3 }));
+        cluster.seconds(5);
+        cluster.disk(full).set_capacity(None);
+        cluster.converge();
+        cluster.fill(1..2);
+        // The message that did not fit may have been written since.
+        assert!(cluster.peers("S").len() == 3 && cluster.content("S").len() >= 2, "{free}");
+    }
+}

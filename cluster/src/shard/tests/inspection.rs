@@ -128,6 +128,18 @@ impl TestCluster {
         if name.is_empty() { Some(cluster.services.meta.id()) } else { of_asset() }
     }
 
+    /// A server's member of an asset's group.
+    pub fn raft_of(&self, server: usize, name: &str) -> Option<&crate::raft::Raft> {
+        let cluster = self.shards(server).get(self.shard_of(server, name))?.cluster.as_deref()?;
+        cluster.services.groups.raft(self.group_id(server, name)?)
+    }
+
+    /// How many members of streams and consumers are not quiescent, on all servers.
+    pub fn awake_members(&self) -> usize {
+        let shards = (0..self.servers()).flat_map(|server| self.shards(server).iter().skip(1));
+        shards.flat_map(|shard| &shard.cluster).map(|it| it.services.groups.awake().count()).sum()
+    }
+
     /// Waits until a reachable server leads an asset.
     pub fn leading(&mut self, name: &str) -> usize {
         let (stream, consumer) = names(name);

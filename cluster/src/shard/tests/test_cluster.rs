@@ -709,7 +709,7 @@ impl TestCluster {
             let statistics = json!({
                 "server": { "name": name(server), "id": format!("ID{server}"), "cluster": profile.cluster,
                             "ver": version, "flags": profile.flags, "tags": profile.all_tags(server) },
-                "statsz": { "jetstream": {
+                "statsz": { "raft_extensions": !profile.is_like_go, "jetstream": {
                     "config": { "max_memory": profile.max_memory, "max_storage": profile.max_store },
                     "stats": { "memory": 0, "storage": 0 } } },
             });

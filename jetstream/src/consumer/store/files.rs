@@ -109,6 +109,14 @@ impl ConsumerFiles {
         opened.map(|state| (files, state))
     }
 
+    pub(super) fn is_synced(&self) -> bool {
+        self.directory.durability == Durability::Synced
+    }
+
+    pub(super) fn set_directory(&mut self, directory: Arc<ConsumerDirectory>) {
+        self.directory = directory;
+    }
+
     /// Makes the files of a new consumer.
     fn create(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
         self.is_fresh = true;
@@ -122,7 +130,7 @@ impl ConsumerFiles {
         }
         let path = self.path();
         self.first.get_or_insert_default().creates(path);
-        if self.directory.durability == Durability::Synced {
+        if self.is_synced() {
             let (disk, path) = (self.directory.disk.clone(), self.path());
             let first = self.first.get_or_insert_default();
             for changed in path.ancestors().take(2) {

@@ -283,6 +283,15 @@ impl ConsumerStore {
         self.files.is_some()
     }
 
+    /// Whether a write of the state survives a power loss.
+    pub fn is_synced(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| files.is_synced())
+    }
+
+    pub(super) fn set_directory(&mut self, directory: &Arc<ConsumerDirectory>) {
+        self.files.iter_mut().for_each(|files| files.set_directory(directory.clone()));
+    }
+
     /// Whether anything must still be written.
     fn has_changes(&self) -> bool {
         self.dirty || self.files.as_ref().is_some_and(ConsumerFiles::is_awaited)

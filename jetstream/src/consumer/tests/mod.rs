@@ -132,7 +132,6 @@ pub(super) fn context() -> Arc<ConsumerContext> {
         domain: None,
         ack_format: AckFormat::V1,
         max_payload: 0,
-        durable: true,
     })
 }
 

@@ -10,9 +10,7 @@ use crate::consumer::config::ConsumerLimits;
 use crate::shard::catalog::validate::CatalogView;
 use crate::shard::catalog::{AccountCounters, Catalog};
 use crate::shard::recovery::Recovery;
-use crate::shard::{
-    AccountsInUse, ClientId, Commit, Host, Settings, ShardId, StreamId, StreamKey, Target,
-};
+use crate::shard::{AccountsInUse, ClientId, Host, Settings, ShardId, StreamId, StreamKey, Target};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -130,7 +128,6 @@ impl Accounts {
                 domain: settings.domain.clone(),
                 ack_format: settings.ack_format,
                 max_payload: settings.max_payload,
-                durable: settings.commit == Commit::Durable,
             }),
             counters: self.catalog.counters(name),
             recovery: None,

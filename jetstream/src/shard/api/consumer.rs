@@ -22,7 +22,7 @@ use crate::shard::recovery::files::has_files;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::size;
-use crate::shard::{Commit, ConsumerId, Incoming, Level, ShardContext, StreamEntry};
+use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry};
 use crate::store::Store;
 use crate::store::error::StoreError;
 use std::collections::BTreeMap;
@@ -125,10 +125,10 @@ pub(super) fn delete(
 ) -> Served {
     let id = named(entry, request)?;
     // An ephemeral consumer needs no sync: if it reappears, it soon expires.
-    let outlives = cx.settings.commit == Commit::Durable
-        && entry.consumers.get(id).is_some_and(|it| {
-            it.consumer.config().is_durable() && it.consumer.store().is_in_files()
-        });
+    let outlives = entry
+        .consumers
+        .get(id)
+        .is_some_and(|it| it.consumer.config().is_durable() && it.consumer.store().is_synced());
     entry.remove_consumer(id, cx);
     let dir = paths::consumers(&cx.files.stream_dir(&entry.account, &entry.name));
     let awaited = outlives.then(|| cx.keep_removed(&entry.account, dir));

@@ -3,6 +3,7 @@
 use crate::api::level;
 use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
 use crate::config::{Placement, RetentionPolicy};
+use crate::guarantees::answering_mirror;
 use crate::shard::ShardContext;
 use crate::store::Store;
 use crate::store::filter::SubjectFilter;
@@ -51,7 +52,15 @@ impl InfoOptions {
         if self.versions {
             level::add_dynamic(&mut config.metadata);
         }
+        let obstacle = || match found {
+            Some(view) => view.stale_reads.clone(),
+            None => {
+                let assignments = cx.catalog.assignments();
+                answering_mirror(&config.name, assignments.configs(stream.account()))
+            }
+        };
         StreamInfo {
+            guarantees: stream.guarantees().info(&config, obstacle),
             config,
             created: stream.created(),
             state: StreamState { consumers, ..stream.state() },
@@ -79,6 +88,8 @@ pub struct StreamView {
     pub placement: Option<Placement>,
     /// The same for the retention.
     pub retention: RetentionPolicy,
+    /// Why reads could be stale, if the stream asks for strong ones.
+    pub stale_reads: Option<String>,
 }
 
 /// The message count of each subject that matches `filter`.

@@ -243,6 +243,7 @@ impl Shard {
             resources: Arc::new(StreamResources { server: self.usage().clone(), account: usage }),
             overhead: state.map(|state| state.counters.overhead.clone()).unwrap_or_default(),
             staging,
+            guarantees: settings.guarantees,
             api_reply_v2: settings.api_reply_v2,
             is_encrypted: settings.keys.is_some(),
             seed: self.random.next(),

@@ -249,8 +249,7 @@ impl RestoreWriter {
             max_payload: plan.files.settings().max_payload,
             max_message: u64::try_from(plan.config.max_msg_size).ok(),
         };
-        let directory =
-            plan.files.consumer_directory_in(&plan.dir, &plan.account, &plan.config.name);
+        let directory = plan.files.consumer_directory_in(&plan.dir, &plan.account, &plan.config);
         RestoreWriter {
             reader: BackupReader::new(limits),
             store: None,

@@ -7,8 +7,9 @@
 use super::checkpoint::CheckpointTimer;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use crate::config::{PersistMode, StorageType};
+use crate::guarantees::Commit;
 use crate::shard::scheduler::job::Job;
-use crate::shard::{AssetId, Commit, ConsumerId, ShardContext, StreamEntry, StreamId};
+use crate::shard::{AssetId, ConsumerId, ShardContext, StreamEntry, StreamId};
 use crate::util::clock::ClockStep;
 use crate::util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +36,8 @@ pub(crate) struct SyncState {
     /// Something was stored that is not committed yet.
     is_dirty: bool,
     job: SyncJob,
+    /// When what was acknowledged without a sync gets one.
+    late_at: Option<Timestamp>,
 }
 
 /// The directory from which entries were removed: its account, and the removal that replies wait for.
@@ -52,8 +55,7 @@ pub(crate) struct GroupCommit {
     /// Directories from which entries were removed.
     vacated: BTreeMap<PathBuf, Vacated>,
     /// Streams with acknowledged data that is not durable yet, and when to sync them.
-    unsynced: BTreeSet<StreamId>,
-    sync_at: Option<Timestamp>,
+    unsynced: BTreeSet<(Timestamp, StreamId)>,
     pub(super) checkpoint: CheckpointTimer,
 }
 
@@ -90,16 +92,23 @@ impl GroupCommit {
         self.vacated.entry(dir).or_insert_with(new).1
     }
 
-    /// Has a stream synced at `at`, or with the streams that wait already.
-    fn sync_later(&mut self, id: StreamId, at: Timestamp) {
-        self.unsynced.insert(id);
-        self.sync_at.get_or_insert(at);
+    /// Has a stream synced at `at`, unless that is due sooner.
+    fn sync_later(&mut self, id: StreamId, state: &mut SyncState, at: Timestamp) {
+        if state.late_at.is_none_or(|known| at < known) {
+            if let Some(known) = state.late_at.replace(at) {
+                self.unsynced.remove(&(known, id));
+            }
+            self.unsynced.insert((at, id));
+        }
     }
 
-    /// Takes those streams, if their time has come.
-    pub fn take_late(&mut self, now: Timestamp) -> BTreeSet<StreamId> {
-        let is_due = self.sync_at.take_if(|at| *at <= now).is_some();
-        if is_due { std::mem::take(&mut self.unsynced) } else { BTreeSet::new() }
+    /// Takes those streams whose time has come.
+    pub fn take_late(&mut self, now: Timestamp) -> Vec<StreamId> {
+        let pop_due = || {
+            self.unsynced.first().filter(|(at, _)| *at <= now)?;
+            self.unsynced.pop_first().map(|(_, id)| id)
+        };
+        std::iter::from_fn(pop_due).collect()
     }
 
     /// Takes the directories, consumers and streams that a commit must write.
@@ -113,11 +122,13 @@ impl GroupCommit {
     }
 
     pub fn deadline(&self) -> Option<Timestamp> {
-        self.sync_at.into_iter().chain(self.checkpoint.deadline()).min()
+        self.unsynced.first().map(|(at, _)| *at).into_iter().chain(self.checkpoint.deadline()).min()
     }
 
     pub fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(&mut self.sync_at);
+        let mut unsynced = Vec::from_iter(std::mem::take(&mut self.unsynced));
+        step.shift(unsynced.iter_mut().map(|(at, _)| at));
+        self.unsynced.extend(unsynced);
         self.checkpoint.clock_stepped(step);
     }
 }
@@ -135,11 +146,12 @@ impl StreamEntry {
         let is_async = config.persist_mode == PersistMode::Async;
         // A replicated stream is durable through its replicas' logs.
         let is_replicated = self.stream.is_replicated();
-        let is_durable = cx.settings.commit == Commit::Durable && !is_async && !is_replicated;
+        let commit = self.stream.guarantees().commit;
+        let is_durable = commit == Commit::Durable && !is_async && !is_replicated;
         let syncs = in_files && (is_durable || !self.responses.is_empty());
         if syncs && self.sync.job != SyncJob::None {
             // A periodic sync is under way. Its end starts another one if that is needed.
-            self.sync = SyncState { is_dirty: true, job: SyncJob::Awaited };
+            (self.sync.is_dirty, self.sync.job) = (true, SyncJob::Awaited);
             return;
         }
         if (syncs || !is_replicated) && self.stream.must_make_room() {
@@ -152,10 +164,10 @@ impl StreamEntry {
             }
         } else if !is_replicated {
             self.stream.flush();
-            if let Commit::Lazy(interval) = cx.settings.commit
+            if let Commit::Lazy(interval) = commit
                 && in_files
             {
-                cx.commits.sync_later(self.id, cx.now.saturating_add(interval));
+                cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(interval));
             }
         }
         self.release_of_stream(false, cx);
@@ -165,8 +177,9 @@ impl StreamEntry {
 
     /// Syncs what was acknowledged without a sync, now that the interval is over.
     pub(crate) fn sync_late(&mut self, cx: &mut ShardContext<'_>) {
+        self.sync.late_at = None;
         if self.is_busy() || self.sync.job != SyncJob::None {
-            cx.commits.sync_later(self.id, cx.now.saturating_add(WAIT_FOR_STORE));
+            cx.commits.sync_later(self.id, &mut self.sync, cx.now.saturating_add(WAIT_FOR_STORE));
         } else if let Some(disk) = self.stream.start_sync() {
             self.sync.job = SyncJob::Background;
             cx.jobs.push(&self.account, Job::flush(self.id.into(), disk, false));
@@ -269,7 +282,7 @@ mod tests {
     fn a_stream_is_listed_once_and_not_while_replies_wait_for_its_job() {
         for (job, listed_at_once) in [(SyncJob::Background, true), (SyncJob::Awaited, false)] {
             let (mut commits, mut state) =
-                (GroupCommit::default(), SyncState { is_dirty: false, job });
+                (GroupCommit::default(), SyncState { job, ..SyncState::default() });
             commits.mark_dirty(StreamId::new(1), &mut state);
             commits.mark_dirty(StreamId::new(1), &mut state);
             commits.requeue(StreamId::new(1), &state);
@@ -285,7 +298,7 @@ mod tests {
             let mut commits = GroupCommit::default();
             commits.end_sync(
                 StreamId::new(1),
-                &mut SyncState { is_dirty: false, job: SyncJob::Awaited },
+                &mut SyncState { job: SyncJob::Awaited, ..SyncState::default() },
                 is_behind,
             );
             assert_eq!(commits.is_empty(), !is_behind);
@@ -293,12 +306,17 @@ mod tests {
     }
 
     #[test]
-    fn late_syncs_share_the_first_deadline() {
+    fn each_stream_is_synced_at_the_earliest_of_its_own_deadlines() {
         let (mut commits, at) = (GroupCommit::default(), Timestamp::from_nanos);
-        commits.sync_later(StreamId::new(1), at(10));
-        commits.sync_later(StreamId::new(2), at(20));
+        for (id, deadlines) in [(1, [30, 10]), (2, [20, 40])] {
+            let mut state = SyncState::default();
+            for it in deadlines {
+                commits.sync_later(StreamId::new(id), &mut state, at(it));
+            }
+        }
         assert!(commits.take_late(at(9)).is_empty());
-        assert_eq!(commits.take_late(at(10)), BTreeSet::from([StreamId::new(1), StreamId::new(2)]));
+        assert_eq!(commits.take_late(at(10)), [StreamId::new(1)]);
+        assert_eq!(commits.take_late(at(20)), [StreamId::new(2)]);
         assert_eq!(commits.deadline(), None);
     }
 }

@@ -10,11 +10,12 @@ use crate::api::subjects::{Call, ConsumerCall, StreamCall};
 use crate::config::StorageType;
 use crate::consumer::info::RESET_TYPE;
 use crate::disk::{DiskJob, hide_dir};
+use crate::guarantees::Commit;
 use crate::shard::api::request::ApiResponse;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::{
-    ById, ClientId, Commit, ConsumerId, GroupId, Host, Level, Outgoing, ShardContext, ShardEvent,
+    ById, ClientId, ConsumerId, GroupId, Host, Level, Outgoing, ShardContext, ShardEvent,
     StreamEntry,
 };
 use crate::util::clock::ClockStep;
@@ -289,7 +290,7 @@ impl StreamEntry {
                     (response.jobs, response.removes) = (JOBS_OF_REMOVAL, true);
                 }
                 let needs_sync = self.stream.config().storage == StorageType::File
-                    && (!removes || cx.settings.commit == Commit::Durable);
+                    && (!removes || self.stream.guarantees().commit == Commit::Durable);
                 if needs_sync || self.subscriptions.is_changing() {
                     self.mark_dirty(cx);
                     return self.responses.push(response);

@@ -232,7 +232,7 @@ impl StreamEntry {
         config: ConsumerConfig,
         cx: &ShardContext<'_>,
     ) -> ConsumerFiles {
-        let make = || cx.files.consumer_directory(&self.account, &self.name);
+        let make = || cx.files.consumer_directory(&self.account, self.stream.config());
         let directory = self.consumer_directory.get_or_insert_with(make).clone();
         let storage = self.stream.config().storage;
         ConsumerFiles { directory, storage, name: name.to_owned(), created, config }

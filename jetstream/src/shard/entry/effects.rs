@@ -79,6 +79,9 @@ impl StreamEntry {
                     let (reply, header) = (&message.reply[..], &message.header[..]);
                     cx.out.send(account, self.id.client(), Outgoing { reply, header, ..plain });
                 }
+                StreamEffect::SendAfterRead(reply) => {
+                    cx.for_cluster.push(crate::shard::ShardEvent::Refused(self.id, reply));
+                }
                 StreamEffect::Stored { sequence, subject } => {
                     self.consumers.matching(&subject, |c| {
                         cost += 1;

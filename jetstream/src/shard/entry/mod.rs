@@ -363,7 +363,12 @@ impl StreamEntry {
             cx.accounts.add_usage(&self.account, old, -self.used_bytes);
             cx.accounts.add_usage(&self.account, &config, self.used_bytes);
         }
+        let commit = self.stream.guarantees().commit;
         self.stream.adopt_config(config, cx.now);
+        if self.stream.guarantees().commit != commit {
+            let directory = cx.files.consumer_directory(&self.account, self.stream.config());
+            self.consumers.set_directory(self.consumer_directory.insert(directory));
+        }
         self.update_subscriptions(cx);
         if changes_retention {
             self.notifications.begin_retention(&mut self.stream, &self.consumers);

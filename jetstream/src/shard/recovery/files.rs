@@ -6,9 +6,10 @@ use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, Str
 use crate::consumer::store::ConsumerStore;
 use crate::consumer::store::files::ConsumerDirectory;
 use crate::disk::{Durability, SharedDisk, staging_path};
+use crate::guarantees::Commit;
 use crate::shard::assets::offline;
 use crate::shard::assets::offline::StoredConsumer;
-use crate::shard::{Commit, Secrets, Settings};
+use crate::shard::{Secrets, Settings};
 use crate::store::Store;
 use crate::store::error::StoreResult;
 use crate::store::file::record::NamedHash;
@@ -245,8 +246,12 @@ impl Files {
     }
 
     /// Where the consumers of a stream keep their files.
-    pub(crate) fn consumer_directory(&self, account: &str, stream: &str) -> Arc<ConsumerDirectory> {
-        let dir = paths::stream(&self.settings.store_dir, account, stream);
+    pub(crate) fn consumer_directory(
+        &self,
+        account: &str,
+        stream: &StreamConfig,
+    ) -> Arc<ConsumerDirectory> {
+        let dir = paths::stream(&self.settings.store_dir, account, &stream.name);
         self.consumer_directory_in(&dir, account, stream)
     }
 
@@ -255,14 +260,14 @@ impl Files {
         &self,
         dir: &Path,
         account: &str,
-        stream: &str,
+        stream: &StreamConfig,
     ) -> Arc<ConsumerDirectory> {
         let secrets = self.secrets.clone();
         Arc::new(ConsumerDirectory {
             disk: self.disk.clone(),
             path: paths::consumers(dir),
-            stream: stream.to_owned(),
-            durability: match self.settings.commit {
+            stream: stream.name.clone(),
+            durability: match self.settings.guarantees.of_stream(stream).commit {
                 Commit::Durable => Durability::Synced,
                 Commit::Lazy(_) => Durability::Lazy,
             },
@@ -309,7 +314,7 @@ impl Files {
         let mut opened = BTreeMap::new();
         let mut consumers = Vec::new();
         for (stream, (config, store, ids)) in runnable.into_iter().zip(stores) {
-            let directory = self.consumer_directory(account, &config.name);
+            let directory = self.consumer_directory(account, &config);
             for meta in stream.consumers.iter().flatten().map(|consumer| &consumer.meta) {
                 consumers.push((directory.clone(), config.storage, meta));
             }

@@ -94,8 +94,7 @@ impl Watched {
 #[test]
 fn a_stream_has_one_sync_job_although_its_interval_ends() {
     for is_periodic_first in [true, false] {
-        let commit = Commit::Lazy(Duration::from_secs(1));
-        let mut watched = Watched::with(Settings { commit, ..settings() });
+        let mut watched = Watched::with(lazy_settings(Duration::from_secs(1)));
         watched.bench.create("S", "");
         watched.bench.request("S", "x");
         let id = watched.bench.engine.hosted("$G", "S").expect("the stream");

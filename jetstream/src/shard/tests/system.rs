@@ -237,7 +237,7 @@ fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
 fn a_full_disk_is_told_to_publishers_who_wait_for_no_sync() {
     let disk = Arc::new(SimDisk::new(1));
     let interval = std::time::Duration::from_secs(120);
-    let settings = Settings { commit: Commit::Lazy(interval), ..settings() };
+    let settings = lazy_settings(interval);
     let mut bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
     bench.create("S", "");
     assert!(bench.stores("S", "x"));

@@ -2,6 +2,7 @@
 
 use super::FileStore;
 use super::point_read::Marks;
+use crate::store::error::StoreResult;
 use crate::types::StreamSequence;
 
 impl FileStore {
@@ -14,6 +15,20 @@ impl FileStore {
             Some(block) if !block.is_empty() => StreamSequence::new(block.first.seq.min(seq)),
             _ => sequence,
         }
+    }
+
+    /// Unlinks the blocks that a compaction has dropped, without the sync that otherwise comes first. A power loss
+    /// may bring any of them back, torn: the caller must have what replaces them durably, and expect that.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn unlink_compacted(&mut self) -> StoreResult<()> {
+        if self.under_way.is_some() || !self.last_is_reported(None) {
+            return Ok(());
+        }
+        self.doomed_unsynced.clear();
+        let doomed = std::mem::take(&mut self.doomed);
+        self.unlink(doomed)
     }
 
     /// Closes the files and gives back the memory of everything that is durable. Both come back

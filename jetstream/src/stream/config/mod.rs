@@ -185,7 +185,8 @@ fn check_texts(config: &StreamConfig) -> Checked {
     if let (_, Some(key)) = crate::rate_limit::RateLimit::of_stream(config) {
         return Err(invalid(format_args!("metadata {key} must be a positive number")));
     }
-    Ok(())
+    crate::guarantees::Guarantees::problem(config)
+        .map_or(Ok(()), |text| Err(invalid(format_args!("{text}"))))
 }
 
 /// Checks the lengths of lists, which bound the cost of validation. `subjects` is the stream's current number of

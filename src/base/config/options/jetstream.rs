@@ -8,6 +8,7 @@ use crate::base::config::load::{
 use crate::base::config::report::Diagnostic;
 use crate::base::config::secret::Secret;
 use crate::base::config::text::quote;
+use jetstream::guarantees::ReadConsistency;
 use std::time::Duration;
 
 /// JetStream of the server.
@@ -31,6 +32,8 @@ pub struct JetStreamOptions {
     pub sync_always: bool,
     /// Whether `sync_interval` was configured.
     pub sync_set: bool,
+    /// `read_consistency`. The reference does not have it.
+    pub read_consistency: ReadConsistency,
     /// `domain`.
     pub domain: String,
     /// `encryption_key`.
@@ -227,6 +230,13 @@ impl Loader<'_> {
                 "max_buffered_msgs" => jetstream.max_buffered_messages = count(key, value)?,
                 "request_queue_limit" => jetstream.request_queue_limit = count(key, value)?,
                 "info_queue_limit" => jetstream.info_queue_limit = count(key, value)?,
+                "read_consistency" => {
+                    let text =
+                        || format!("Expected strong or eventual for {}, got {value}", quote(key));
+                    let parsed = value.as_text().and_then(|text| ReadConsistency::parse(&text));
+                    jetstream.read_consistency =
+                        parsed.ok_or_else(|| Diagnostic::at(value, text()))?;
+                }
                 "shards" => {
                     let number = integer(value).ok().and_then(|n| usize::try_from(n).ok());
                     let number = number.filter(|n| (1..=MAX_SHARDS).contains(n));

@@ -82,14 +82,14 @@ fn many_groups_share_one_sync() {
 }
 
 #[test]
-fn a_new_log_takes_one_sync_and_the_votes_and_first_entries_of_all_take_two() {
+fn a_new_log_takes_no_sync_and_the_votes_and_first_entries_of_all_take_two() {
     let disk = SimDisk::new(1);
     let (server, _) = with_logs(&disk, &None, [GROUP]);
     let before = syncs(&disk);
     let mut logs = NAMES.map(|name| open(&server, name).expect("opened").0);
-    assert_eq!(syncs(&disk), before + 5);
+    assert_eq!(syncs(&disk), before);
     assert_eq!(write_together(&mut logs, |_| entries(1)), [true; 5]);
-    assert_eq!(syncs(&disk), before + 7);
+    assert_eq!(syncs(&disk), before + 2);
 }
 
 /// Runs the job that a log wants at its next deadline.

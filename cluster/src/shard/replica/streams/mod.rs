@@ -74,6 +74,10 @@ impl StreamReplica {
         }
     }
 
+    pub(super) fn id(&self) -> GroupId {
+        self.id
+    }
+
     /// The name of its group.
     pub fn group(&self) -> &str {
         &self.group
@@ -187,9 +191,6 @@ impl StreamReplica {
         let stream = self.stream;
         match event {
             GroupEvent::Opened(snapshot) => {
-                if let Err(error) = cx.try_with_stream(stream, StreamEntry::replicate_stream) {
-                    return self.fail(error.to_string(), cx);
-                }
                 self.progress.is_open = true;
                 self.progress.replayed_through =
                     cx.groups.raft(self.id).map(|raft| raft.last().index).unwrap_or_default();

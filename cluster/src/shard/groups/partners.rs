@@ -1,0 +1,211 @@
+//! The heartbeats between shards that stand for those of their quiescent groups.
+//!
+//! Two shards of different servers are **partners** while a group is quiescent between them. Each sends the other one
+//! heartbeat, however many groups they share. It comes from the pass that also runs those groups, so a shard
+//! that hangs falls silent.
+//!
+//! ```text
+//! $JSC.BEAT.<id of the receiver>:  u64 id of the sender · 64 × u32 digest
+//! ```
+//!
+//! A digest sums up the names and last entries of the shared groups that hash to it. A member that has missed its
+//! group's waking, or whose partner has lost the group, would otherwise sleep for ever. A difference that
+//! stays the same over some heartbeats is no message in transit, and wakes the groups of that digest.
+//!
+//! Invariant: a partner's digests are those of its groups.
+
+use crate::raft::{Liveness, Parameters, Time};
+use bytes::BufMut;
+use jetstream::shard::{ClientId, GroupId, Host, Outgoing};
+use std::collections::BTreeMap;
+
+pub(crate) const PREFIX: &str = "$JSC.BEAT.";
+const DIGESTS: usize = 64;
+/// How often a difference must repeat itself.
+const REPEATS: u8 = 2;
+/// A closed connection is noticed so many times sooner than a missing heartbeat.
+const CHECKS_PER_HEARTBEAT: u32 = 4;
+
+/// Why a group that has no timers is looked at. The later kind is the stronger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Suspicion {
+    /// It is woken if it [is orphaned](crate::raft::Raft::is_orphaned) or has no leader by then.
+    Orphaned,
+    /// A partner disagrees about it, or about another group of the same digest.
+    Differs,
+}
+
+struct Partner {
+    liveness: Liveness,
+    /// Each with the hash of its name and last entry.
+    groups: BTreeMap<GroupId, u64>,
+    digests: [u32; DIGESTS],
+    /// The last difference of each digest, and how often it has come again.
+    differences: [(u32, u8); DIGESTS],
+    /// Its silence was reported.
+    is_lost: bool,
+}
+
+/// The partners of one shard; see the module.
+pub(super) struct Partners {
+    own: u64,
+    partners: BTreeMap<u64, Partner>,
+    check_due: Time,
+    heartbeat_due: Time,
+    suspects: Vec<(GroupId, Suspicion)>,
+}
+
+fn subject(id: u64) -> String {
+    format!("{PREFIX}{id:x}")
+}
+
+fn digest_of(hash: u64) -> usize {
+    (hash >> 32) as usize % DIGESTS
+}
+
+impl Partner {
+    fn toggle(&mut self, hash: u64) {
+        self.digests[digest_of(hash)] ^= hash as u32;
+    }
+}
+
+impl Partners {
+    /// `own` must be new at each start of the shard.
+    pub fn new(own: u64) -> Partners {
+        let (check_due, heartbeat_due) = (Time::ZERO, Time::ZERO);
+        Partners { own, partners: BTreeMap::new(), check_due, heartbeat_due, suspects: Vec::new() }
+    }
+
+    pub fn own(&self) -> u64 {
+        self.own
+    }
+
+    /// The subject on which this shard gets heartbeats.
+    pub fn subject(&self) -> String {
+        subject(self.own)
+    }
+
+    /// The partner that a group's message names; `None` while it is lost. A new one is forgotten at the
+    /// next check unless it gets a group. Only heartbeats keep it alive: a group's messages may travel in a tenant's account.
+    pub fn named(&mut self, id: u64, now: Time) -> Option<Liveness> {
+        let partner = self.partners.entry(id).or_insert_with(|| {
+            let liveness = Liveness::new(id);
+            liveness.set_last_seen(Some(now));
+            let (digests, differences) = ([0; DIGESTS], [(0, 0); DIGESTS]);
+            Partner { liveness, groups: BTreeMap::new(), digests, differences, is_lost: false }
+        });
+        (!partner.is_lost).then(|| partner.liveness.clone())
+    }
+
+    /// Sets a group's hash with a partner; `None` takes the group away.
+    pub fn set(&mut self, partner: u64, group: GroupId, hash: Option<u64>) {
+        let Some(partner) = self.partners.get_mut(&partner) else { return };
+        let old = match hash {
+            Some(hash) => partner.groups.insert(group, hash),
+            None => partner.groups.remove(&group),
+        };
+        old.into_iter().chain(hash).for_each(|hash| partner.toggle(hash));
+    }
+
+    /// Takes a heartbeat. One that is malformed, or not from a partner, is ignored.
+    pub fn received(&mut self, payload: &[u8], now: Time) {
+        let Some((id, digests)) = payload.split_first_chunk() else { return };
+        let (Some(partner), (digests, [])) =
+            (self.partners.get_mut(&u64::from_le_bytes(*id)), digests.as_chunks::<4>())
+        else {
+            return;
+        };
+        partner.liveness.set_last_seen(Some(now));
+        partner.is_lost = false;
+        let mut differing = 0_u64;
+        let own = partner.digests.iter().zip(&mut partner.differences);
+        for (at, ((own, (last, repeats)), other)) in own.zip(digests).enumerate() {
+            let difference = own ^ u32::from_le_bytes(*other);
+            let is_same = difference != 0 && difference == *last;
+            (*last, *repeats) = (difference, if is_same { *repeats + 1 } else { 0 });
+            if *repeats == REPEATS {
+                (differing, *repeats) = (differing | 1 << at, 0);
+            }
+        }
+        if differing != 0 {
+            let groups = partner.groups.iter();
+            let groups = groups.filter(|(_, hash)| differing >> digest_of(**hash) & 1 == 1);
+            self.suspects.extend(groups.map(|(id, _)| (*id, Suspicion::Differs)));
+        }
+    }
+
+    /// When [`Partners::tick`] has something to do.
+    pub fn deadline(&self) -> Option<Time> {
+        (!self.partners.is_empty()).then_some(self.check_due)
+    }
+
+    /// Sends the heartbeats that are due, in the system `account`, and suspects the groups of partners that have gone.
+    pub fn tick(&mut self, account: &str, parameters: &Parameters, now: Time, out: &mut dyn Host) {
+        if self.deadline().is_none_or(|due| now < due) {
+            return;
+        }
+        self.check_due = now + parameters.heartbeat / CHECKS_PER_HEARTBEAT;
+        let beats = self.heartbeat_due <= now;
+        if beats {
+            self.heartbeat_due = now + parameters.heartbeat;
+        }
+        self.partners.retain(|_, partner| !partner.groups.is_empty());
+        for (id, partner) in &mut self.partners {
+            let to = subject(*id);
+            if !out.has_interest(account, to.as_bytes()) {
+                partner.liveness.set_last_seen(None);
+            } else if beats {
+                let mut payload = self.own.to_le_bytes().to_vec();
+                partner.digests.iter().for_each(|digest| payload.put_u32_le(*digest));
+                out.send(account, ClientId::API, Outgoing::plain(to.as_bytes(), &payload));
+            }
+            let seen = partner.liveness.last_seen();
+            let is_lost = seen.is_none_or(|seen| seen + parameters.silence() <= now);
+            if is_lost && !std::mem::replace(&mut partner.is_lost, true) {
+                self.suspects.extend(partner.groups.keys().map(|id| (*id, Suspicion::Orphaned)));
+            }
+        }
+    }
+
+    /// Suspects all groups, because a Go server has come.
+    pub fn suspect_all(&mut self) {
+        let groups = self.partners.values().flat_map(|partner| partner.groups.keys());
+        self.suspects.extend(groups.map(|id| (*id, Suspicion::Orphaned)));
+    }
+
+    pub fn take_suspects(&mut self) -> Vec<(GroupId, Suspicion)> {
+        std::mem::take(&mut self.suspects)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A heartbeat of shard 2 that has groups with these hashes.
+    fn heartbeat(hashes: &[u64]) -> Vec<u8> {
+        let mut digests = [0_u32; DIGESTS];
+        hashes.iter().for_each(|hash| digests[digest_of(*hash)] ^= *hash as u32);
+        2_u64
+            .to_le_bytes()
+            .into_iter()
+            .chain(digests.into_iter().flat_map(u32::to_le_bytes))
+            .collect()
+    }
+
+    #[test]
+    fn only_a_difference_that_lasts_wakes_and_only_the_groups_of_its_digest() {
+        let (mut partners, [a, b, c]) = (Partners::new(1), [5, 1 << 32 | 6, 1 << 32 | 7]);
+        partners.named(2, Time::ZERO);
+        for (id, hash) in [(1, 9), (1, a), (2, b), (3, c)] {
+            partners.set(2, GroupId::new(id), Some(hash));
+        }
+        let mut suspects_after = |heartbeats: [&[u64]; 3]| {
+            heartbeats.iter().for_each(|hashes| partners.received(&heartbeat(hashes), Time::ZERO));
+            partners.take_suspects().into_iter().map(|(id, _)| id.get()).collect::<Vec<_>>()
+        };
+        assert_eq!(suspects_after([&[a, b, c]; 3]), [0; 0]);
+        assert_eq!(suspects_after([&[a, b], &[a, c], &[a]]), [0; 0]);
+        assert_eq!(suspects_after([&[a, b]; 3]), [2, 3]);
+    }
+}

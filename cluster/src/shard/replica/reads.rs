@@ -1,0 +1,234 @@
+//! Reads of streams with `read_consistency: strong` (docs/consistency.md).
+//!
+//! Such a read waits here until its replica has applied everything that was committed when it came
+//! ([`Raft::read`](crate::raft::Raft::read)), and is then served as any other.
+//!
+//! Invariant: a read that waits is served after its group has confirmed it, or gets an error within [`MAX_WAIT`].
+
+use super::Replicas;
+use crate::raft::{ReadTicket, Time};
+use crate::shard::api::request::{PendingRequest, RequestInfo};
+use crate::shard::{ClusterContext, is_over_after};
+use jetstream::api::error::ErrorKind;
+use jetstream::api::subjects::Call;
+use jetstream::guarantees::ReadConsistency;
+use jetstream::shard::{GroupId, Incoming, Outgoing, Shard, StreamId, Target};
+use jetstream::stream::Outbound;
+use jetstream::util::time::Timestamp;
+use serde_json::Value;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Long enough for an election after a kill, and short enough for the error to reach most clients.
+const MAX_WAIT: Time = Time::from_secs(2);
+/// How often waiting reads are checked for that.
+const EXPIRY_INTERVAL: Time = Time::from_millis(50);
+/// The bytes of one stream's waiting reads, each counted with [`READ_BYTES`] more.
+const MAX_WAITING_BYTES: usize = 8 << 20;
+const READ_BYTES: usize = 256;
+
+const NO_QUORUM: &[u8] = b"NATS/1.0 503 No Quorum\r\n\r\n";
+const TOO_MANY: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
+
+/// What waits for a stream's group.
+pub(crate) enum Read {
+    DirectGet(Target, Incoming),
+    MessageGet(PendingRequest),
+    /// The reply to a publish that has expected another state.
+    Refusal(Outbound),
+    /// A new consumer, with its group if it has one. It asks again; see [`Reads::may_start`].
+    Start(Option<GroupId>),
+}
+
+impl Read {
+    fn bytes(&self) -> usize {
+        let of =
+            |it: &Incoming| it.subject.len() + it.reply.len() + it.header.len() + it.payload.len();
+        READ_BYTES
+            + match self {
+                Read::DirectGet(_, message) => of(message),
+                Read::MessageGet(request) => of(request.message()),
+                Read::Refusal(reply) => reply.subject.len() + reply.payload.len(),
+                Read::Start(_) => 0,
+            }
+    }
+}
+
+/// The reads of one stream, in the order of their tickets and their deadlines.
+#[derive(Default)]
+struct Queue {
+    reads: VecDeque<(ReadTicket, Time, Read)>,
+    bytes: usize,
+}
+
+/// The waiting reads of one shard; see the module.
+#[derive(Default)]
+pub(crate) struct Reads {
+    queues: BTreeMap<GroupId, Queue>,
+    /// The reads of new consumers, by the stream's group and the consumer's name and time of creation.
+    starts: BTreeMap<(GroupId, String, Timestamp), (ReadTicket, Time)>,
+    due: Time,
+}
+
+/// Whether a stream asks for strong reads.
+pub(crate) fn is_strong(stream: StreamId, engine: &Shard) -> bool {
+    engine.stream(stream).is_some_and(|it| it.guarantees().reads == ReadConsistency::Strong)
+}
+
+impl Reads {
+    pub fn deadline(&self) -> Option<Time> {
+        (!self.queues.is_empty()).then_some(self.due)
+    }
+
+    /// Whether a new consumer may choose its start in the stream of the group `id`. If not, the
+    /// changes that are deferred for the stream return when it is worth asking again, and the
+    /// consumer's `own` group is checked.
+    pub fn may_start(
+        (id, stream): (GroupId, StreamId),
+        (name, created): (&str, Timestamp),
+        own: Option<GroupId>,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        if !is_strong(stream, cx.engine) {
+            return true;
+        }
+        let key = (id, name.to_owned(), created);
+        match cx.work.reads.starts.get(&key) {
+            Some((ticket, _)) if cx.groups.raft(id).is_some_and(|it| it.can_read(*ticket)) => true,
+            Some((_, until)) if cx.time < *until => false,
+            _ => match begin(id, cx) {
+                Some(Some(ticket)) => {
+                    cx.work.reads.starts.insert(key, (ticket, cx.time + MAX_WAIT));
+                    cx.work.reads.push(id, ticket, Read::Start(own), cx.time);
+                    false
+                }
+                unconfirmed => unconfirmed.is_some(),
+            },
+        }
+    }
+
+    /// Forgets the tickets of consumers that have long started, or are gone.
+    pub fn forget_starts(&mut self, now: Time) {
+        self.starts.retain(|_, (_, until)| now < *until + MAX_WAIT);
+    }
+
+    fn push(&mut self, id: GroupId, ticket: ReadTicket, read: Read, now: Time) {
+        if self.queues.is_empty() {
+            self.due = now + EXPIRY_INTERVAL;
+        }
+        let queue = self.queues.entry(id).or_default();
+        queue.bytes += read.bytes();
+        queue.reads.push_back((ticket, now + MAX_WAIT, read));
+    }
+
+    /// Takes a group's first read if it `is_ready` or has expired, and says which.
+    fn pop(
+        &mut self,
+        id: GroupId,
+        now: Time,
+        is_ready: impl Fn(ReadTicket) -> bool,
+    ) -> Option<(Read, bool)> {
+        let queue = self.queues.get_mut(&id)?;
+        let (ticket, until, _) = queue.reads.front()?;
+        let is_ready = is_ready(*ticket);
+        if !is_ready && now < *until {
+            return None;
+        }
+        let (.., read) = queue.reads.pop_front()?;
+        queue.bytes -= read.bytes();
+        if queue.reads.is_empty() {
+            self.queues.remove(&id);
+        }
+        Some((read, is_ready))
+    }
+}
+
+/// `None` while the group's log is not open; no ticket if it has a Go member.
+fn begin(id: GroupId, cx: &mut ClusterContext<'_>) -> Option<Option<ReadTicket>> {
+    let now = cx.time;
+    cx.groups.call(id, now, cx.out, |raft, effects| raft.read(now, effects))
+}
+
+impl Replicas {
+    /// Serves a read of a stream that [`is_strong`]: when its group has confirmed it, or at once if it
+    /// has no group or a Go member.
+    pub fn read(&self, stream: StreamId, read: Read, cx: &mut ClusterContext<'_>) {
+        let Some(id) = self.group_id(stream) else { return serve(stream, read, None, cx) };
+        let is_full = cx.work.reads.queues.get(&id).is_some_and(|it| it.bytes > MAX_WAITING_BYTES);
+        match begin(id, cx) {
+            None => serve(stream, read, Some(NO_QUORUM), cx),
+            Some(None) => serve(stream, read, None, cx),
+            Some(Some(_)) if is_full => serve(stream, read, Some(TOO_MANY), cx),
+            Some(Some(ticket)) => cx.work.reads.push(id, ticket, read, cx.time),
+        }
+    }
+
+    /// Serves the reads that are confirmed, and refuses those that have expired, as long as the turn lasts.
+    pub fn serve_reads(&self, cx: &mut ClusterContext<'_>) {
+        if cx.work.reads.queues.is_empty() {
+            return;
+        }
+        let mut served = 0;
+        for id in cx.work.reads.queues.keys().copied().collect::<Vec<_>>() {
+            let Some(stream) = self.stream(id).map(|replica| replica.stream()) else {
+                // The stream has left this server. Its clients time out, as for any request on its way there.
+                cx.work.reads.queues.remove(&id);
+                continue;
+            };
+            // A store that is being caught up or repaired may lack what the log has applied.
+            let is_whole =
+                cx.engine.stream(stream).is_some_and(|it| it.replica_status().is_consistent);
+            while let Some((read, is_ready)) = cx.work.reads.pop(id, cx.time, |ticket| {
+                is_whole && cx.groups.raft(id).is_some_and(|raft| raft.can_read(ticket))
+            }) {
+                serve(stream, read, (!is_ready).then_some(NO_QUORUM), cx);
+                served += 1;
+                if is_over_after(served, cx.out) {
+                    cx.work.reads.due = cx.time;
+                    return;
+                }
+            }
+        }
+        if cx.work.reads.due <= cx.time {
+            cx.work.reads.due = cx.time + EXPIRY_INTERVAL;
+        }
+    }
+}
+
+/// Serves a read, or sends the status `error`.
+fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterContext<'_>) {
+    let Some(entry) = cx.engine.entry(stream) else { return };
+    let (key, from) = (entry.key(), stream.client());
+    let account = &key.account;
+    match (read, error) {
+        (Read::DirectGet(target, message), None) => {
+            cx.engine.received(
+                target,
+                account,
+                message,
+                &RequestInfo(&Value::Null),
+                cx.now,
+                cx.out,
+            );
+        }
+        (Read::Refusal(reply), None) => {
+            cx.out.send(account, from, Outgoing::plain(&reply.subject, &reply.payload));
+        }
+        (
+            Read::DirectGet(_, Incoming { reply: to, .. })
+            | Read::Refusal(Outbound { subject: to, .. }),
+            Some(header),
+        ) => {
+            if !to.is_empty() {
+                cx.out.send(account, from, Outgoing { header, ..Outgoing::plain(&to, b"") });
+            }
+        }
+        (Read::MessageGet(request), _) => request.resume(|request| {
+            match Call::parse(request.subject).filter(|_| error.is_some()) {
+                Some(call) => request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx),
+                None => request.pass_on(cx),
+            }
+        }),
+        (Read::Start(Some(consumer)), _) => cx.work.checks.check_now(consumer),
+        (Read::Start(None), _) => cx.changes.resume_deferred(account, &key.name),
+    }
+}

@@ -1,0 +1,163 @@
+//! The order in which groups are woken and hold elections, when a server has gone or many start together.
+//!
+//! Tens of thousands of elections at once would keep each other from ending, so only some are under way at a time.
+//! Groups that have clients do not wait for the others. A suspicion is checked when its turn comes: after a short
+//! outage, the groups that were not reached yet stay quiescent. While the disk is behind, only a sixteenth of the others'
+//! places is given out: an election that has timed out has left its writes behind.
+//!
+//! Invariant: a group waits once, and gets its turn before any other of its queue gets a second one. It holds its place
+//! until it has a leader or [`MAX_ELECTION`] is over.
+
+use crate::raft::Time;
+use crate::shard::groups::MAX_ELECTION;
+use crate::shard::groups::partners::Suspicion;
+use jetstream::shard::GroupId;
+use std::collections::BTreeMap;
+
+/// The most elections under way on a shard: of groups that have clients, and of others.
+const MAX_URGENT: usize = 1_024;
+const MAX_ORDINARY: usize = if cfg!(test) { 4 } else { 256 };
+
+/// A woken group sends heartbeats for seconds, so it keeps its place this long even if it has a leader.
+const MIN_ELECTION: Time = Time::from_secs(1);
+
+/// Groups that wait for one of a limited number of places.
+#[derive(Default)]
+struct Queue<const PLACES: usize> {
+    waiting: BTreeMap<GroupId, Suspicion>,
+    /// The turns go round in the order of the ids, from this one on.
+    next: GroupId,
+    /// Each with the start of its turn.
+    electing: Vec<(GroupId, Time)>,
+    has_backlog: bool,
+}
+
+impl<const PLACES: usize> Queue<PLACES> {
+    fn has_work(&self) -> bool {
+        let places = if self.has_backlog { PLACES.div_ceil(16) } else { PLACES };
+        !self.waiting.is_empty() && self.electing.len() < places
+    }
+
+    fn step(&mut self, now: Time, wake: impl FnOnce(GroupId, Suspicion) -> bool) {
+        let first = self.waiting.range(self.next..).chain(&self.waiting).next();
+        let Some((&id, &why)) = first else { return };
+        self.waiting.remove(&id);
+        self.next = id.next();
+        if wake(id, why) {
+            self.electing.push((id, now));
+        }
+    }
+}
+
+/// The suspected groups of one shard; see the module.
+#[derive(Default)]
+pub(super) struct Wakeups {
+    /// Not in a queue yet.
+    new: BTreeMap<GroupId, Suspicion>,
+    urgent: Queue<MAX_URGENT>,
+    ordinary: Queue<MAX_ORDINARY>,
+}
+
+impl Wakeups {
+    pub fn extend(&mut self, suspects: Vec<(GroupId, Suspicion)>) {
+        for (id, why) in suspects {
+            let queued = self.urgent.waiting.remove(&id).or(self.ordinary.waiting.remove(&id));
+            let earlier = queued.or(self.new.get(&id).copied());
+            self.new.insert(id, earlier.map_or(why, |earlier| earlier.max(why)));
+        }
+    }
+
+    /// Frees the places of the groups that have a leader.
+    pub fn end_elections(&mut self, now: Time, is_electing: impl Fn(GroupId) -> bool) {
+        for electing in [&mut self.urgent.electing, &mut self.ordinary.electing] {
+            electing.retain(|(id, since)| {
+                now < *since + MIN_ELECTION || (now < *since + MAX_ELECTION && is_electing(*id))
+            });
+        }
+    }
+
+    /// Records whether many logs wait for the disk.
+    pub fn set_backlog(&mut self, has_backlog: bool) {
+        self.ordinary.has_backlog = has_backlog;
+    }
+
+    /// Whether [`Wakeups::step`] would do something.
+    pub fn has_work(&self) -> bool {
+        !self.new.is_empty() || self.urgent.has_work() || self.ordinary.has_work()
+    }
+
+    /// Queues one group, or gives one its turn. `wake` returns whether the group needs its place.
+    pub fn step(
+        &mut self,
+        now: Time,
+        has_clients: impl FnOnce(GroupId) -> bool,
+        wake: impl FnOnce(GroupId, Suspicion) -> bool,
+    ) {
+        if self.urgent.has_work() {
+            self.urgent.step(now, wake);
+        } else if let Some((id, why)) = self.new.pop_first() {
+            let is_urgent = has_clients(id);
+            let queue =
+                if is_urgent { &mut self.urgent.waiting } else { &mut self.ordinary.waiting };
+            queue.insert(id, why);
+        } else if self.ordinary.has_work() {
+            self.ordinary.step(now, wake);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn suspect(wakeups: &mut Wakeups, ids: impl IntoIterator<Item = u64>) {
+        wakeups.extend(ids.into_iter().map(|id| (GroupId::new(id), Suspicion::Orphaned)).collect());
+    }
+
+    /// The groups from 998 on have clients.
+    fn woken(wakeups: &mut Wakeups) -> Vec<u64> {
+        let mut woken = Vec::new();
+        while wakeups.has_work() {
+            let wake = |id: GroupId, _| {
+                woken.push(id.get());
+                true
+            };
+            wakeups.step(Time::ZERO, |id| id.get() >= 998, wake);
+        }
+        woken
+    }
+
+    #[test]
+    fn groups_with_clients_go_first_and_the_others_as_elections_end() {
+        let mut wakeups = Wakeups::default();
+        suspect(&mut wakeups, (0..2_000).map(|id| id % 1_000));
+        let first = woken(&mut wakeups);
+        assert_eq!(first, [998, 999, 0, 1, 2, 3]);
+        wakeups.end_elections(Time::ZERO, |_| false);
+        assert_eq!(woken(&mut wakeups), [0; 0]);
+        wakeups.end_elections(MIN_ELECTION, |id| id.get() != 0);
+        assert_eq!(woken(&mut wakeups), [4]);
+        suspect(&mut wakeups, [1_000]);
+        assert_eq!(woken(&mut wakeups), [1_000]);
+    }
+
+    #[test]
+    fn a_backlog_slows_only_the_groups_without_clients() {
+        let mut wakeups = Wakeups::default();
+        wakeups.set_backlog(true);
+        suspect(&mut wakeups, 990..1_000);
+        assert_eq!(woken(&mut wakeups), [998, 999, 990]);
+        wakeups.set_backlog(false);
+        assert_eq!(woken(&mut wakeups), [991, 992, 993]);
+    }
+
+    #[test]
+    fn groups_without_a_quorum_do_not_keep_the_others_waiting() {
+        let mut wakeups = Wakeups::default();
+        suspect(&mut wakeups, 0..6);
+        let first = woken(&mut wakeups);
+        wakeups.end_elections(MAX_ELECTION, |_| true);
+        suspect(&mut wakeups, first);
+        assert_eq!(woken(&mut wakeups), [4, 5, 0, 1]);
+    }
+}

@@ -1,0 +1,170 @@
+//! Streams with `read_consistency: strong`, each case beside the same without it.
+
+use super::script::{error_code, header, text};
+use super::test_cluster::{Profile, TestCluster};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+fn config(consistency: &str) -> Value {
+    json!({ "allow_direct": true, "metadata": { "read_consistency": consistency } })
+}
+
+/// The payloads that a client of a server gets for a request, or else their headers.
+fn replies(
+    cluster: &mut TestCluster,
+    server: usize,
+    request: [&str; 3],
+    millis: u64,
+) -> Vec<String> {
+    let ([subject, lines, body], reply) = (request, format!("reply.{}", cluster.now.nanos()));
+    let inbox = cluster.subscribe(server, &reply);
+    cluster.publish(server, subject, &reply, &header(lines), body);
+    cluster.run_for(Duration::from_millis(millis));
+    let messages = cluster.take(inbox).into_iter();
+    messages.map(|it| text(if it.payload.is_empty() { &it.header } else { &it.payload })).collect()
+}
+
+fn put(cluster: &mut TestCluster, server: usize, value: &str) {
+    let acks = replies(cluster, server, ["s.key", "", value], 10);
+    assert!(matches!(&acks[..], [ack] if !ack.contains("error")), "{acks:?}");
+}
+
+const GET: [&str; 3] = ["$JS.API.DIRECT.GET.S.s.key", "", ""];
+
+#[test]
+fn a_follower_that_is_behind_waits_for_what_it_lacks() {
+    for (consistency, is_stale) in [("eventual", true), ("strong", false)] {
+        let mut cluster = TestCluster::with_stream(config(consistency));
+        let (leader, behind) = (cluster.leading("S"), cluster.followers("S")[0]);
+        cluster.seconds(1);
+        cluster.drop_messages("$NRG.AE.S-", Some(behind));
+        put(&mut cluster, leader, "new");
+        let inbox = cluster.subscribe(behind, "got");
+        (0..30).for_each(|_| cluster.publish(behind, GET[0], "got", "", ""));
+        cluster.run_for(Duration::from_millis(100));
+        cluster.drop_nothing();
+        cluster.seconds(2);
+        let got = cluster.take(inbox);
+        assert_eq!((got.len(), got.iter().any(|it| it.payload != "new")), (30, is_stale));
+    }
+}
+
+#[test]
+fn a_new_consumer_on_a_follower_that_is_behind_counts_all_that_was_acknowledged() {
+    for (consistency, replicas, is_stale) in
+        [("eventual", 1, true), ("strong", 1, false), ("strong", 3, false)]
+    {
+        let mut cluster = TestCluster::with_stream(config(consistency));
+        let (leader, behind) = (cluster.leading("S"), cluster.followers("S")[0]);
+        cluster.seconds(1);
+        cluster.drop_messages("$NRG.AE.S-", Some(behind));
+        put(&mut cluster, leader, "new");
+        let inbox = cluster.subscribe(leader, "created");
+        for name in (0..12).map(|number| format!("c{number}")) {
+            let config =
+                json!({ "name": name, "num_replicas": replicas, "ack_policy": "explicit" });
+            let body = json!({ "stream_name": "S", "config": config }).to_string();
+            cluster.publish(
+                leader,
+                &format!("$JS.API.CONSUMER.CREATE.S.{name}"),
+                "created",
+                "",
+                &body,
+            );
+        }
+        cluster.run_for(Duration::from_millis(200));
+        cluster.drop_nothing();
+        cluster.seconds(2);
+        let infos = cluster.take(inbox);
+        let has_missed = infos.iter().any(|it| !text(&it.payload).contains(r#""num_pending":1"#));
+        assert_eq!((infos.len(), has_missed), (12, is_stale), "{consistency} {replicas}");
+    }
+}
+
+#[test]
+fn a_leader_without_a_quorum_sends_errors_instead_of_what_it_has() {
+    let message_get = ["$JS.API.STREAM.MSG.GET.S", "", r#"{"last_by_subj":"s.key"}"#];
+    let update = ["s.key", "Nats-Expected-Last-Subject-Sequence: 7", ""];
+    for (request, of_eventual, of_strong) in [
+        (GET, "old", "503 No Quorum"),
+        (message_get, r#""seq":1"#, "10008"),
+        (update, "wrong last sequence", "503 No Quorum"),
+    ] {
+        for (consistency, expected) in [("eventual", of_eventual), ("strong", of_strong)] {
+            let mut cluster = TestCluster::with_stream(config(consistency));
+            let leader = cluster.leading("S");
+            put(&mut cluster, leader, "old");
+            let with_quorum = replies(&mut cluster, leader, request, 10);
+            assert!(
+                matches!(&with_quorum[..], [it] if it.contains(of_eventual)),
+                "{with_quorum:?}"
+            );
+            cluster.cut_off(leader, true);
+            let got = replies(&mut cluster, leader, request, 2_200);
+            assert!(matches!(&got[..], [it] if it.contains(expected)), "{consistency}: {got:?}");
+        }
+    }
+}
+
+/// etcd #9566.
+#[test]
+fn reads_share_a_round_wake_nothing_and_outlive_their_leader() {
+    let mut cluster = TestCluster::with_stream(config("strong"));
+    let leader = cluster.leading("S");
+    put(&mut cluster, leader, "value");
+    cluster.wait_until("quiescence", |cluster| cluster.awake_members() == 0);
+    let (tap, inbox) =
+        (cluster.subscribe_as_system(0, "$NRG.*.*"), cluster.subscribe(leader, "got"));
+    (0..100).for_each(|_| cluster.publish(leader, GET[0], "got", "", ""));
+    cluster.run_for(Duration::from_millis(10));
+    assert_eq!((cluster.take(inbox).len(), cluster.awake_members()), (100, 0));
+    assert!(cluster.take(tap).len() < 30);
+    cluster.unsubscribe(tap);
+
+    cluster.kill(leader, false);
+    assert_eq!(replies(&mut cluster, (leader + 1) % 3, GET, 1_900), ["value"]);
+}
+
+#[test]
+fn the_info_says_whether_reads_are_strong_and_why_not() {
+    let of = |cluster: &mut TestCluster| cluster.api(0, "STREAM.INFO.S", "")["guarantees"].clone();
+    assert_eq!(of(&mut TestCluster::with_stream(json!({}))), Value::Null);
+    for mut cluster in [TestCluster::new(3), TestCluster::standalone()] {
+        let replicas = cluster.servers();
+        cluster.add_stream(super::script::merged(
+            config("strong"),
+            json!({ "num_replicas": replicas }),
+        ));
+        assert_eq!(
+            of(&mut cluster),
+            json!({ "sync_interval": "always", "read_consistency": "strong" })
+        );
+        let mirror = json!({ "name": "S" });
+        cluster.add_stream(
+            json!({ "name": "M", "num_replicas": 1, "mirror": mirror, "mirror_direct": true }),
+        );
+        assert_eq!(of(&mut cluster)["reason"], "the mirror M answers direct gets");
+    }
+
+    let configure = |settings: &mut jetstream::shard::Settings| {
+        settings.guarantees.reads = jetstream::guarantees::ReadConsistency::Strong;
+    };
+    let mut profiles = vec![Profile { configure, ..Profile::default() }; 3];
+    profiles[2].is_like_go = true;
+    let mut cluster = TestCluster::of(profiles, Default::default(), 1);
+    cluster.add_stream(json!({ "allow_direct": true }));
+    cluster.hand_over("S", 0);
+    let guarantees = of(&mut cluster);
+    assert_eq!(
+        [&guarantees["read_consistency"], &guarantees["reason"]],
+        ["eventual", "s2 is a Go server"]
+    );
+    put(&mut cluster, 0, "value");
+    assert_eq!(replies(&mut cluster, 0, GET, 10), ["value"]);
+
+    let invalid = json!({ "name": "T", "metadata": { "read_consistency": "yes" } }).to_string();
+    assert_eq!(
+        error_code(&cluster.ask(0, "$JS.API.STREAM.CREATE.T", &invalid).expect("a reply")),
+        10052
+    );
+}

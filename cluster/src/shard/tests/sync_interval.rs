@@ -1,0 +1,88 @@
+//! Replicated streams that acknowledge before they sync.
+
+use super::test_cluster::TestCluster;
+use serde_json::{Value, json};
+
+fn config(interval: &str) -> Value {
+    json!({ "metadata": { "sync_interval": interval } })
+}
+
+fn with_consumer(interval: &str) -> TestCluster {
+    let mut cluster = TestCluster::with_stream(config(interval));
+    cluster.add_consumer(json!({}));
+    // The logs write their marks after the elections.
+    cluster.seconds(2);
+    cluster.fill(0..1);
+    cluster.consume("c", 1);
+    cluster
+}
+
+/// The syncs of one server for a publish, and for its delivery and acknowledgement.
+fn syncs_of_a_message(cluster: &mut TestCluster) -> [u64; 2] {
+    let syncs = |cluster: &TestCluster| cluster.disk(0).sync_counts().files;
+    let before = syncs(cluster);
+    cluster.fill(1..2);
+    let published = syncs(cluster);
+    assert_eq!(cluster.consume("c", 1).len(), 1);
+    [published - before, syncs(cluster) - published]
+}
+
+#[test]
+fn the_logs_of_a_stream_and_its_consumers_follow_its_sync_interval() {
+    let mut cluster = with_consumer("2m");
+    assert_eq!(syncs_of_a_message(&mut cluster), [0, 0]);
+    assert_eq!(cluster.api(0, "STREAM.INFO.S", "")["guarantees"]["sync_interval"], "2m0s");
+    cluster.edit("S", config("always"));
+    cluster.seconds(2);
+    assert!(syncs_of_a_message(&mut cluster).iter().all(|syncs| *syncs > 0));
+    cluster.restart_all(true);
+    assert_eq!(cluster.content("S").len(), 3);
+}
+
+#[test]
+fn a_member_starts_as_damaged_only_if_it_may_have_lost_entries() {
+    for (seconds, is_clean, is_damaged) in [(0, false, true), (0, true, false), (21, false, false)]
+    {
+        let mut cluster = with_consumer("20s");
+        cluster.seconds(seconds);
+        if is_clean {
+            cluster.stop(0)
+        } else {
+            cluster.kill(0, true)
+        }
+        cluster.cut_off(0, true);
+        cluster.start(0);
+        cluster.seconds(1);
+        cluster.cut_off(0, false);
+        cluster.wait_until("health", |cluster| cluster.health_problem(0).is_none());
+        assert_eq!(cluster.log().contains("the log may lack confirmed entries"), is_damaged);
+        assert_eq!(cluster.content("S").len(), 1);
+    }
+}
+
+#[test]
+fn two_members_that_have_lost_an_entry_elect_nobody_without_the_one_that_has_it() {
+    let mut cluster = with_consumer("2m");
+    cluster.fill(1..3);
+    cluster.cut_off(2, true);
+    for server in [0, 1] {
+        cluster.kill(server, true);
+    }
+    [0, 1].into_iter().for_each(|server| cluster.start(server));
+    cluster.seconds(30);
+    assert!(cluster.raft_of(0, "S").is_some_and(|raft| raft.leader().is_none()));
+    cluster.cut_off(2, false);
+    cluster.wait_until("health", |cluster| (0..3).all(|it| cluster.health_problem(it).is_none()));
+    assert_eq!(cluster.content("S").len(), 3);
+}
+
+#[test]
+fn after_a_power_loss_everywhere_the_replicas_agree_and_have_what_is_older_than_the_interval() {
+    let mut cluster = with_consumer("20s");
+    cluster.seconds(21);
+    cluster.fill(1..5);
+    cluster.restart_all(true);
+    cluster.wait_until("health", |cluster| (0..3).all(|it| cluster.health_problem(it).is_none()));
+    cluster.fill(5..6);
+    assert!(cluster.content("S").len() >= 2);
+}

@@ -1,0 +1,72 @@
+//! Sums up a shard's warnings of one kind: an outage concerns each of its thousands of groups alike.
+//!
+//! Invariant: every warning is either logged or counted in a later summary.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// How many warnings of one kind are logged in a period.
+const MAX_LOGGED: u64 = 25;
+const PERIOD: Duration = Duration::from_secs(10);
+/// Warnings of further kinds are all logged.
+const MAX_KINDS: usize = 64;
+
+/// The warnings of the current period.
+#[derive(Default)]
+pub(super) struct Warnings {
+    /// By kind: their number, and the first that was left out.
+    kinds: BTreeMap<String, (u64, Option<String>)>,
+    ends: Option<Instant>,
+}
+
+/// A text without its numbers, and without what stands in quotes or brackets.
+fn kind_of(text: &str) -> String {
+    let outside = text.split(['\'', '"', '[', ']']).step_by(2);
+    outside.flat_map(str::chars).filter(|letter| !letter.is_ascii_digit()).collect()
+}
+
+impl Warnings {
+    /// Counts a warning. Returns whether it is to be logged.
+    pub fn admit(&mut self, text: &str, now: Instant) -> bool {
+        let kind = kind_of(text);
+        if self.kinds.len() >= MAX_KINDS && !self.kinds.contains_key(&kind) {
+            return true;
+        }
+        self.ends.get_or_insert(now + PERIOD);
+        let (count, example) = self.kinds.entry(kind).or_default();
+        *count += 1;
+        if *count > MAX_LOGGED {
+            example.get_or_insert_with(|| text.to_owned());
+        }
+        *count <= MAX_LOGGED
+    }
+
+    /// When the period ends, if one has begun.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.ends
+    }
+
+    /// Ends the period, and returns a line for each kind of which warnings were left out.
+    pub fn take_summaries(&mut self) -> impl Iterator<Item = String> + use<> {
+        std::mem::take(self).kinds.into_values().filter_map(|(count, example)| {
+            let (more, example) = (count.saturating_sub(MAX_LOGGED), example?);
+            Some(format!("{more} more warnings, shown at the debug level, were like: {example}"))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_warnings_of_one_kind_are_summed_up_and_hide_no_other_kind() {
+        let (mut warnings, now) = (Warnings::default(), Instant::now());
+        let text = |n| format!("RAFT [C-{}] 'A > S > c{n}' lacks {n}", "x".repeat(n));
+        assert_eq!((0..100).filter(|n| warnings.admit(&text(*n), now)).count(), 25);
+        assert!(warnings.admit("The disk is full", now));
+        let summaries: Vec<_> = warnings.take_summaries().collect();
+        assert!(matches!(&summaries[..], [it] if it.starts_with("75 ") && it.ends_with(&text(25))));
+        assert!(warnings.deadline().is_none() && warnings.admit(&text(0), now));
+    }
+}
