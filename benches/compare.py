@@ -3,8 +3,8 @@
 
     benches/compare.py /path/to/go/nats-server
 
-It builds this server and the load generator optimised, and takes about ten minutes on an idle machine. With parts of
-workload names after the path, it runs only those and prints their rows instead of writing the files.
+It builds this server and the load generator optimised, and takes about twenty minutes on an idle machine. With parts of
+workload names after the path, or `2m` or `always`, it runs only those and prints their rows instead of writing the files.
 """
 
 import argparse
@@ -24,9 +24,26 @@ import servers
 
 HERE = pathlib.Path(__file__).resolve().parent
 ALWAYS = "sync_interval: always"
+LAZY = 'sync_interval: "2m"'
 
 # Each workload: name, layout of the servers, and the arguments of the load generator.
 # Its CPU time must come to many ticks of 10 ms, also on the faster server.
+JETSTREAM = [
+    ("R1 publish, one at a time", "r1", "jspub inflight=1 msgs=5000"),
+    ("R1 publish, 32 such clients", "r1", "jspub inflight=1 pubs=32 msgs=48000"),
+    ("R1 publish, 100 streams", "r1", "jspub inflight=1 streams=100 msgs=20000"),
+    ("R1 publish, pipelined", "r1", "jspub msgs=300000"),
+    ("R1 fetch and ack, batches", "r1", "jsfetch msgs=200000"),
+    ("R3 publish, one at a time", "r3", "jspub replicas=3 inflight=1 msgs=2500"),
+    ("R3 publish, 32 such clients", "r3", "jspub replicas=3 inflight=1 pubs=32 msgs=24000"),
+    ("R3 publish, 100 streams", "r3", "jspub replicas=3 inflight=1 streams=100 msgs=10000"),
+    ("R3 publish, pipelined", "r3", "jspub replicas=3 msgs=150000"),
+    ("R3 publish, 16 KiB", "r3", "jspub replicas=3 size=16384 inflight=100 msgs=6000"),
+    ("R3 fetch and ack, one at a time", "r3", "jsfetch replicas=3 batch=1 msgs=2500"),
+    ("R3 fetch and ack, batches", "r3", "jsfetch replicas=3 conns=4 msgs=80000"),
+    ("R3 key-value get", "r3", "jsget replicas=3 msgs=48000"),
+    ("MQTT, QoS 1, one at a time", "mqtt", "mqtt qos=1 inflight=1 msgs=3000"),
+]  # fmt: skip
 GROUPS = [
     ("Core messaging", "", [
         ("publish, no subscriber", "core", "pubsub subs=0 msgs=10000000"),
@@ -43,27 +60,19 @@ GROUPS = [
         ("over a leafnode", "leafnode", "pubsub msgs=3000000 to={remote}"),
         ("MQTT, QoS 0", "mqtt", "mqtt msgs=2000000"),
     ]),
-    ("JetStream with defaults: only this server syncs before it acknowledges", "", [
-        ("R1 publish, one at a time", "r1", "jspub inflight=1 msgs=5000"),
-        ("R1 publish, 32 such clients", "r1", "jspub inflight=1 pubs=32 msgs=48000"),
-        ("R1 publish, 100 streams", "r1", "jspub inflight=1 streams=100 msgs=20000"),
-        ("R1 publish, pipelined", "r1", "jspub msgs=300000"),
-        ("R1 fetch and ack, batches", "r1", "jsfetch msgs=200000"),
-        ("R3 publish, one at a time", "r3", "jspub replicas=3 inflight=1 msgs=2500"),
-        ("R3 publish, 32 such clients", "r3", "jspub replicas=3 inflight=1 pubs=32 msgs=24000"),
-        ("R3 publish, 100 streams", "r3", "jspub replicas=3 inflight=1 streams=100 msgs=10000"),
-        ("R3 publish, pipelined", "r3", "jspub replicas=3 msgs=150000"),
-        ("R3 publish, 16 KiB", "r3", "jspub replicas=3 size=16384 inflight=100 msgs=6000"),
-        ("R3 fetch and ack, one at a time", "r3", "jsfetch replicas=3 batch=1 msgs=2500"),
-        ("R3 fetch and ack, batches", "r3", "jsfetch replicas=3 conns=4 msgs=80000"),
-        ("R3 key-value get", "r3", "jsget replicas=3 msgs=48000"),
-        ("MQTT, QoS 1, one at a time", "mqtt", "mqtt qos=1 inflight=1 msgs=3000"),
-    ]),
+    ("JetStream with defaults: only this server syncs before it acknowledges", "", JETSTREAM),
+    (f"JetStream with {LAZY} on both, which is Go's default", LAZY, JETSTREAM),
     ("JetStream with sync_interval: always on both", ALWAYS, [
         ("R1 publish, one at a time", "r1", "jspub inflight=1 msgs=4000"),
         ("R1 publish, 32 such clients", "r1", "jspub inflight=1 pubs=32 msgs=12000"),
+        ("R1 publish, 100 streams", "r1", "jspub inflight=1 streams=100 msgs=8000"),
         ("R3 publish, one at a time", "r3", "jspub replicas=3 inflight=1 msgs=2000"),
         ("R3 publish, 32 such clients", "r3", "jspub replicas=3 inflight=1 pubs=32 msgs=12000"),
+        ("R3 publish, 100 streams", "r3", "jspub replicas=3 inflight=1 streams=100 msgs=5000"),
+        ("R3 publish, pipelined", "r3", "jspub replicas=3 msgs=100000"),
+        ("R3 publish, 16 KiB", "r3", "jspub replicas=3 size=16384 inflight=100 msgs=4000"),
+        ("R3 fetch and ack, one at a time", "r3", "jsfetch replicas=3 batch=1 msgs=1000"),
+        ("MQTT, QoS 1, one at a time", "mqtt", "mqtt qos=1 inflight=1 msgs=2000"),
     ]),
 ]  # fmt: skip
 IDLE_CONNECTIONS = 900
@@ -186,7 +195,7 @@ def chart(groups, other):
 def results(options, groups, idle, other, sync):
     def table(title, rows):
         head = "| Workload | Time | CPU | Operations a second | µs of CPU each | MiB resident |\n|---|---|---|---|---|---|"
-        return "\n".join([f"## {title.replace(ALWAYS, f'`{ALWAYS}`')}\n", head, *(row.markdown() for row in rows)])
+        return "\n".join([f"## {title.replace(ALWAYS, f'`{ALWAYS}`').replace(LAZY, f'`{LAZY}`')}\n", head, *(row.markdown() for row in rows)])
 
     started = idle.medians(lambda it: it["resident_kib_before"] / 1024)
     each = idle.medians(lambda it: (it["resident_kib"] - it["resident_kib_before"]) / it["operations"])
@@ -228,7 +237,10 @@ def main():
 
     sync, groups = [sync_milliseconds()], []
     for title, jetstream, workloads in GROUPS:
-        chosen = [it for it in workloads if not options.workloads or any(part in it[0] for part in options.workloads)]
+        chosen = [it for it in workloads if not options.workloads or any(part in f"{it[0]} {jetstream}" for part in options.workloads)]
+        if options.smoke and jetstream:
+            # The defaults have shown that these workloads run.
+            chosen = chosen[:1]
         if chosen:
             print(title, flush=True)
         groups.append((title, [measure(options, *workload, jetstream) for workload in chosen]))

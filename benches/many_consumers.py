@@ -1,79 +1,201 @@
 #!/usr/bin/env python3
-"""Durable R3 consumers of one stream on three servers: their creation, their idle cost, and their return after a kill.
+"""Durable R3 pull consumers on three servers, 100 to a stream: what they cost, and whether they survive.
 
-    benches/many_consumers.py target/release/nats-server 3000
+    benches/many_consumers.py target/release/nats-server 100000
+    benches/many_consumers.py target/release/nats-server 1000 --skip restart,kill --exchange /path/to/go/nats-server
 
-It needs the package nats-py.
+It creates them, and then goes through these phases. Three figures with slashes are those of the three servers.
+
+    idle      processor time, memory, and the traffic between the servers
+    monitor   the time of /healthz, /jsz and the lists
+    restart   each server in turn is stopped with SIGTERM and started
+    kill      a server is killed while 100 consumers have waiting pulls, and started when all consumers have a leader
+    deliver   each consumer must deliver a new message
+    exchange  with --exchange: each server in turn is replaced by the other binary, and then back. Each consumer must
+              deliver after both halves.
+
+The servers are left idle before each stop, so that it meets RAFT groups that sleep. The exit code is 1 if a step fails.
 """
 
-import asyncio
-import json
+import argparse
+import signal
 import sys
 import time
-
-import nats
+import uuid
 
 import servers
+import wire
 
-IN_FLIGHT = 64
-IDLE_SECONDS = 10
-TIMEOUT_SECONDS = 400
-
-
-async def request(connection, call, body, timeout):
-    try:
-        reply = await connection.request(f"$JS.API.{call}", json.dumps(body).encode() if body else b"", timeout)
-        return json.loads(reply.data)
-    except nats.errors.Error as error:
-        return {"error": str(error)}
+OF_A_STREAM = 100
+IN_USE = 100
+# Longer than a RAFT group takes to become quiescent.
+FALL_ASLEEP_SECONDS = 5
+# A pull is lost with the leader that held it. After the kill, the clients pull again this often.
+PULL_AGAIN_SECONDS = 0.25
+PHASES = ("idle", "monitor", "restart", "kill", "deliver")
 
 
-async def for_each(numbers, job):
-    """Runs the job for each number. Returns the seconds that this took."""
-    numbers, began = iter(numbers), time.monotonic()
-
-    async def worker():
-        for number in numbers:
-            await job(number)
-
-    await asyncio.wait_for(asyncio.gather(*(worker() for _ in range(IN_FLIGHT))), TIMEOUT_SECONDS)
-    return time.monotonic() - began
+def stream_of(number):
+    return f"S{number // OF_A_STREAM}"
 
 
-async def measure(running, count):
-    connection, created = await nats.connect(running.address), []
+def name(number):
+    return f"{stream_of(number)}.c{number}"
 
-    async def create_stream(_):
-        config = {"name": "S", "subjects": ["s.*"], "num_replicas": 3, "max_consumers": count}
-        while "error" in await request(connection, "STREAM.CREATE.S", config, 3):
-            await asyncio.sleep(0.2)
 
-    async def create(number):
-        config = {"durable_name": f"c{number}", "filter_subject": f"s.{number}", "ack_policy": "explicit"}
-        if "error" not in await request(connection, f"CONSUMER.CREATE.S.c{number}", {"stream_name": "S", "config": config}, 10):
-            created.append(number)
+def subject(number):
+    """The one that a consumer filters. A delivery has this subject, so it ends in the number as a reply does."""
+    return f"{stream_of(number)}.{number}"
 
-    async def wait_for_leader(number):
-        while not (await request(connection, f"CONSUMER.INFO.S.c{number}", None, 1)).get("cluster", {}).get("leader"):
-            await asyncio.sleep(0.1)
 
-    await for_each([0], create_stream)
-    cpu, resident = running.cpu_seconds(), running.resident_kib()
-    seconds = await for_each(range(count), create)
-    print(f"{len(created)} of {count} created in {seconds:.1f} s, with {running.cpu_seconds() - cpu:.1f} s of CPU")
-    await asyncio.sleep(IDLE_SECONDS)
-    cpu = running.cpu_seconds()
-    await asyncio.sleep(IDLE_SECONDS)
-    percent, each = (running.cpu_seconds() - cpu) / IDLE_SECONDS * 100, (running.resident_kib() - resident) / count / 3
-    files = sum(1 for _ in (running.directory / "0").rglob("*")) / count
-    print(f"idle: {percent:.1f} % of a processor for all servers; {each:.1f} KiB and {files:.1f} files a replica")
-    running.processes[-1].kill()
-    print(f"all have replied with a leader {await for_each(created, wait_for_leader):.1f} s after a kill")
-    await connection.close()
+def pull(connection, number, seconds):
+    connection.publish(f"$JS.API.CONSUMER.MSG.NEXT.{name(number)}", {"batch": 1, "expires": int(seconds * 1e9)}, number)
+
+
+def deliver_to(connection, numbers, patience):
+    """Publishes a message for each of these consumers and pulls it. Returns the seconds until all have arrived."""
+    body = uuid.uuid4().hex.encode()
+
+    def send(number):
+        # With the ID, a repetition stores no second message.
+        connection.publish(subject(number), body, message_id=f"{body.decode()}-{number}")
+        pull(connection, number, patience)
+
+    def is_the_message(message):
+        if message.reply:
+            connection.publish(message.reply, b"+ACK")
+        return message.body == body
+
+    return connection.for_each("delivered", numbers, send, is_the_message, patience=patience)[0]
+
+
+class Run:
+    def __init__(self, running, options):
+        self.running, self.options = running, options
+        self.consumers, self.streams = range(options.count), range(-(-options.count // OF_A_STREAM))
+        self.empty_kib = running.resident_kib()
+
+    def connect(self):
+        """Each phase connects anew, because the one before may have stopped the server."""
+        return wire.Connection(self.running.address, self.options.timeout)
+
+    def create(self):
+        def stream(number):
+            config = {"name": f"S{number}", "subjects": [f"S{number}.*"], "num_replicas": 3}
+            connection.publish(f"$JS.API.STREAM.CREATE.S{number}", config, number)
+
+        def consumer(number):
+            config = {"durable_name": f"c{number}", "filter_subject": subject(number), "ack_policy": "explicit"}
+            connection.publish(f"$JS.API.CONSUMER.CREATE.{name(number)}", {"stream_name": stream_of(number), "config": config}, number)
+
+        with self.connect() as connection:
+            for what, numbers, send in (("streams", self.streams, stream), ("consumers", self.consumers, consumer)):
+                cpu = self.running.cpu_seconds()
+                seconds, repeated = connection.for_each(what, numbers, send, in_flight=self.options.in_flight)
+                print(f"{len(numbers)} {what} created in {seconds:.1f} s, {len(numbers) / seconds:.0f} a second, "
+                      f"with {self.running.cpu_seconds() - cpu:.1f} s of CPU; {repeated} requests repeated")
+
+    def idle(self):
+        print(f"idle: {self.running.idle_cost(self.options.idle_seconds)}")
+        each = (self.running.resident_kib() - self.empty_kib) / len(self.consumers) / 3
+        files = sum(1 for _ in (self.running.directory / "0").rglob("*")) / len(self.consumers)
+        print(f"{each:.1f} KiB and {files:.1f} files a replica")
+
+    def monitor(self):
+        for path in ("healthz", "jsz", "jsz?accounts=true&streams=true&consumers=true"):
+            began = time.monotonic()
+            self.running.monitor(0, path, self.options.timeout)
+            print(f"/{path} takes {time.monotonic() - began:.3f} s")
+
+        def is_complete(message):
+            stream = int(message.subject.rpartition(".")[2])
+            listed = (wire.api_result(message) or {}).get("consumers") or []
+            return len(listed) == len(self.consumers[stream * OF_A_STREAM :][:OF_A_STREAM])
+
+        for call in ("CONSUMER.NAMES", "CONSUMER.LIST"):
+            with self.connect() as connection:
+                seconds, repeated = connection.for_each(
+                    call, self.streams, lambda it: connection.publish(f"$JS.API.{call}.S{it}", {}, it), is_complete, in_flight=1
+                )
+            print(f"{call} takes {seconds / len(self.streams) * 1000:.1f} ms for a stream, {seconds:.1f} s for all; {repeated} repeated")
+
+    def restart(self, binary=None):
+        for number in range(3):
+            time.sleep(FALL_ASLEEP_SECONDS)
+            times = self.running.restart(number, signal.SIGTERM, self.options.timeout, binary)
+            print(f"n{number} {f'replaced by {binary}' if binary else 'restarted'}: {times}")
+
+    def kill(self):
+        # After a rolling restart, the last server may lead nothing. The clients are on the first.
+        victim, in_use = 1, self.consumers[:: max(1, len(self.consumers) // IN_USE)]
+        led = set()
+
+        def ask(number):
+            connection.publish(f"$JS.API.CONSUMER.INFO.{name(number)}", b"", number)
+
+        def leader(message):
+            return (wire.api_result(message) or {}).get("cluster", {}).get("leader")
+
+        def note_leader(message):
+            if leader(message) == f"n{victim}":
+                led.add(message.subject)
+            return leader(message)
+
+        with self.connect() as connection:
+            connection.for_each("have a leader", in_use, ask, note_leader, patience=2)
+        with self.connect() as connection:
+            for number in in_use:
+                pull(connection, number, self.options.timeout)
+            connection.flush()
+            time.sleep(FALL_ASLEEP_SECONDS)
+            killed = time.monotonic()
+            self.running.stop(victim, signal.SIGKILL)
+            deliver_to(connection, in_use, PULL_AGAIN_SECONDS)
+        print(f"n{victim} killed, which led {len(led)} of the {len(in_use)} consumers in use: "
+              f"all deliver again after {time.monotonic() - killed:.1f} s")
+        with self.connect() as connection:
+            connection.for_each("have a leader", self.consumers, ask, lambda it: leader(it) not in (None, f"n{victim}"), patience=1)
+        print(f"all have replied with a living leader {time.monotonic() - killed:.1f} s after the kill, the time to ask included")
+        self.running.launch(victim, self.options.server)
+        print(f"n{victim} is healthy {self.running.wait_until_healthy(victim, self.options.timeout):.1f} s after its start")
+
+    def deliver(self):
+        with self.connect() as connection:
+            seconds = deliver_to(connection, self.consumers, patience=5)
+        print(f"each of the {len(self.consumers)} consumers has delivered, in {seconds:.1f} s; {self.running.memory()}")
+        # Two servers could have done that alone.
+        for number in range(3):
+            self.running.wait_until_healthy(number, self.options.timeout)
+
+    def exchange(self):
+        for binary in (self.options.exchange, self.options.server):
+            self.restart(binary)
+            self.deliver()
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("server")
+    parser.add_argument("count", type=int)
+    parser.add_argument("--skip", type=lambda text: text.split(","), default=[], metavar="PHASE,...")
+    parser.add_argument("--exchange", metavar="OTHER_BINARY")
+    parser.add_argument("--in-flight", type=int, default=256, help="creations that are asked for at once (256)")
+    parser.add_argument("--idle-seconds", type=float, default=10, help="to settle, and again to measure (10)")
+    parser.add_argument("--timeout", type=float, default=1800, help="seconds for each step (1800)")
+    options = parser.parse_args()
+    if not set(options.skip) <= set(PHASES):
+        parser.error(f"the phases to skip are {', '.join(PHASES)}")
+    sys.stdout.reconfigure(line_buffering=True)
+    phases = [phase for phase in PHASES if phase not in options.skip] + ["exchange"] * bool(options.exchange)
+    with servers.start(options.server, "r3") as running:
+        run = Run(running, options)
+        try:
+            for phase in ["create", *phases]:
+                getattr(run, phase)()
+        finally:
+            running.print_warnings()
+    print(f"this script took {time.process_time():.1f} s of CPU")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3:
-        sys.exit(__doc__)
-    with servers.start(sys.argv[1], "r3") as cluster:
-        asyncio.run(measure(cluster, int(sys.argv[2])))
+    main()

@@ -1,9 +1,13 @@
 """Starts servers for the measuring scripts beside this file. Any server that reads NATS configuration files will do."""
 
+import collections
 import contextlib
 import dataclasses
+import json
 import os
 import pathlib
+import re
+import signal
 import socket
 import subprocess
 import tempfile
@@ -11,6 +15,7 @@ import time
 import urllib.request
 
 HEALTHY_WITHIN_SECONDS = 60
+WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 @dataclasses.dataclass
@@ -19,18 +24,110 @@ class Servers:
 
     address: str
     remote: str
-    processes: list
     directory: pathlib.Path
+    environment: dict
+    # These have an item for each server. Only the layout "mqtt3" listens on `mqtt_ports`.
+    clients: list
+    monitors: list
+    mqtt_ports: list
+    processes: list
+
+    def launch(self, number, binary):
+        """Starts a server, for the first time or again on the same store."""
+        with (self.directory / f"{number}.log").open("a") as log:
+            command = [binary, "-c", self.directory / f"{number}.conf"]
+            self.processes[number] = subprocess.Popen(command, stderr=log, env=self.environment)
+
+    def stop(self, number, how=signal.SIGTERM, within=HEALTHY_WITHIN_SECONDS):
+        """Returns the seconds until the server had ended."""
+        process, began = self.processes[number], time.monotonic()
+        if process.poll() is not None:
+            self.fail(number, f"has ended by itself, with code {process.returncode}")
+        process.send_signal(how)
+        try:
+            process.wait(within)
+        except subprocess.TimeoutExpired:
+            self.fail(number, f"did not stop in {within} s")
+        return time.monotonic() - began
+
+    def wait_until_healthy(self, number, within=HEALTHY_WITHIN_SECONDS):
+        """Returns the seconds that this took."""
+        began = time.monotonic()
+        while self.processes[number].poll() is None and time.monotonic() - began < within:
+            with contextlib.suppress(OSError):
+                self.monitor(number, "healthz", within)
+                return time.monotonic() - began
+            # Ever more rarely: with many consumers, the question itself is work for the server.
+            time.sleep(max(0.02, (time.monotonic() - began) / 30))
+        self.fail(number, "did not become healthy")
+
+    def restart(self, number, how, within, binary=None):
+        """Stops a server and starts it again, or `binary` in its place. Returns the times in words."""
+        stopped = self.stop(number, how, within)
+        self.launch(number, binary or self.processes[number].args[0])
+        return f"stopped in {stopped:.1f} s, healthy {self.wait_until_healthy(number, within):.1f} s after its start"
+
+    def fail(self, number, what):
+        log = (self.directory / f"{number}.log").read_text(errors="replace")
+        raise SystemExit(f"n{number} ({self.processes[number].args[0]}) {what}:\n{log[-2000:]}")
+
+    def monitor(self, number, path, timeout=HEALTHY_WITHIN_SECONDS):
+        with WITHOUT_PROXY.open(f"http://{self.monitors[number]}/{path}", timeout=timeout) as reply:
+            return json.load(reply)
 
     def cpu_seconds(self):
-        return sum(int(fields[11]) + int(fields[12]) for fields in self._stats()) / os.sysconf("SC_CLK_TCK")
+        return sum(self.cpu_seconds_of_each())
+
+    def cpu_seconds_of_each(self):
+        stats = [text.rsplit(")", 1)[1].split() for text in self._proc("stat")]
+        return [(int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK") for fields in stats]
 
     def resident_kib(self):
-        return sum(int(fields[21]) for fields in self._stats()) * os.sysconf("SC_PAGE_SIZE") // 1024
+        return sum(self._kib("VmRSS"))
 
-    def _stats(self):
-        running = (process for process in self.processes if process.poll() is None)
-        return [pathlib.Path(f"/proc/{it.pid}/stat").read_text().rsplit(")", 1)[1].split() for it in running]
+    def memory(self):
+        """Of each server, in words."""
+        now, peak = (" / ".join(f"{kib / 1024:.0f}" for kib in self._kib(field)) for field in ("VmRSS", "VmHWM"))
+        return f"{now} MiB resident (peak {peak})"
+
+    def idle_cost(self, seconds):
+        """Lets the servers settle for so long, and measures for as long. Returns the result in words."""
+
+        def sent():
+            routes = [route for number in range(len(self.processes)) for route in self.monitor(number, "routez")["routes"]]
+            return [sum(route[field] for route in routes) for field in ("out_msgs", "out_bytes")]
+
+        def rates(before, after):
+            return [(new - old) / seconds for old, new in zip(before, after, strict=True)]
+
+        time.sleep(seconds)
+        traffic, cpu = sent(), self.cpu_seconds_of_each()
+        time.sleep(seconds)
+        percent = " / ".join(f"{rate * 100:.1f}" for rate in rates(cpu, self.cpu_seconds_of_each()))
+        messages, size = rates(traffic, sent())
+        return f"{percent} % of a processor, {self.memory()}; all routes carry {messages:,.0f} messages and {size:,.0f} bytes a second"
+
+    def print_warnings(self, most=15):
+        """Counts the warnings and errors in the logs. Lines that differ only in names and numbers are of one kind."""
+        kinds = collections.Counter()
+        for path in self.directory.glob("*.log"):
+            with path.open(errors="replace") as log:
+                found = filter(None, map(re.compile(r"(\[(?:WRN|ERR|FTL)\]) (.*)").search, log))
+                kinds.update(f"{it[1]} " + re.sub(r"""'[^']*'|"[^"]*"|\[.*?\]|\S*\d\S*""", "_", it[2]) for it in found)
+        print(f"{kinds.total()} warnings and errors of {len(kinds)} kinds in the logs")
+        for kind, count in kinds.most_common(most):
+            print(f"{count:8} {kind[:160]}")
+
+    def _kib(self, field):
+        return [int(re.search(rf"{field}:\s*(\d+)", text)[1]) for text in self._proc("status")]
+
+    def _proc(self, name):
+        return [pathlib.Path(f"/proc/{it.pid}/{name}").read_text() for it in self.processes if it.poll() is None]
+
+    def _kill_all(self):
+        for process in filter(None, self.processes):
+            process.kill()
+            process.wait()
 
 
 def reserve_address(stack):
@@ -41,17 +138,19 @@ def reserve_address(stack):
     return "%s:%d" % reserved.getsockname()
 
 
-def configurations(layout, ports):
+def configurations(layout, ports, mqtt_ports):
     """For each server of a layout: what it has besides name and client port, and whether it runs JetStream."""
     first, second = ports[:2]
     routes = [f"nats://{port}" for port in ports]
     gateways = f'gateways: [{{name: A, url: "nats://{first}"}}, {{name: B, url: "nats://{second}"}}]'
+    cluster = [f'cluster {{ name: C, listen: "{port}", routes: {routes} }}' for port in ports]
     return {
         "core": ([""], False),
         "websocket": ([f'websocket {{ listen: "{first}", no_tls: true }}'], False),
         "mqtt": ([f'mqtt {{ listen: "{first}" }}'], True),
         "r1": ([""], True),
-        "r3": ([f'cluster {{ name: C, listen: "{port}", routes: {routes} }}' for port in ports], True),
+        "r3": (cluster, True),
+        "mqtt3": ([f'{it}\nmqtt {{ listen: "{port}", stream_replicas: 3 }}' for it, port in zip(cluster, mqtt_ports)], True),
         "route": ([f'cluster {{ name: C, listen: "{port}", routes: {routes[:1]} }}' for port in ports[:2]], False),
         "gateway": ([f'gateway {{ name: {n}, listen: "{port}", {gateways} }}' for n, port in zip("AB", ports)], False),
         "leafnode": (
@@ -64,37 +163,23 @@ def configurations(layout, ports):
     }[layout]
 
 
-def wait_until_healthy(process, monitor, log):
-    deadline = time.monotonic() + HEALTHY_WITHIN_SECONDS
-    without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    while process.poll() is None and time.monotonic() < deadline:
-        with contextlib.suppress(OSError), without_proxy.open(f"http://{monitor}/healthz", timeout=5):
-            return
-        time.sleep(0.02)
-    raise SystemExit(f"{process.args[0]} did not become healthy:\n{log.read_text()[-2000:]}")
-
-
 @contextlib.contextmanager
 def start(binary, layout, jetstream="", environment=None):
     """Runs the servers of a layout on empty directories. `jetstream` goes into the block of that name."""
     with contextlib.ExitStack() as stack:
         directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="nats-bench-")))
-        ports = [reserve_address(stack) for _ in range(3)]
-        texts, has_jetstream = configurations(layout, ports)
-        clients, started = [], []
+        ports, mqtt_ports = ([reserve_address(stack) for _ in range(3)] for _ in range(2))
+        texts, has_jetstream = configurations(layout, ports, mqtt_ports)
+        clients, monitors = ([reserve_address(stack) for _ in texts] for _ in range(2))
+        address = {"websocket": f"ws://{ports[0]}", "mqtt": ports[0]}.get(layout, clients[0])
+        running = Servers(address, clients[-1], directory, environment, clients, monitors, mqtt_ports, [None] * len(texts))
+        stack.callback(running._kill_all)
         for number, text in enumerate(texts):
-            client, monitor = reserve_address(stack), reserve_address(stack)
-            text += f'\nserver_name: n{number}\nlisten: "{client}"\nhttp: "{monitor}"\n'
+            text += f'\nserver_name: n{number}\nlisten: "{clients[number]}"\nhttp: "{monitors[number]}"\n'
             if has_jetstream:
                 text += f'jetstream {{ store_dir: "{directory}/{number}"\n{jetstream} }}\n'
-            config, log = directory / f"{number}.conf", directory / f"{number}.log"
-            config.write_text(text)
-            process = subprocess.Popen([binary, "-c", config], stderr=stack.enter_context(log.open("w")), env=environment)
-            stack.callback(process.wait)
-            stack.callback(process.kill)
-            clients.append(client)
-            started.append((process, monitor, log))
-        for server in started:
-            wait_until_healthy(*server)
-        address = {"websocket": f"ws://{ports[0]}", "mqtt": ports[0]}.get(layout, clients[0])
-        yield Servers(address, clients[-1], [process for process, _, _ in started], directory)
+            (directory / f"{number}.conf").write_text(text)
+            running.launch(number, binary)
+        for number in range(len(texts)):
+            running.wait_until_healthy(number)
+        yield running

@@ -1,0 +1,147 @@
+#!/usr/bin/env python3
+"""A large R3 file stream: the time to fill it, to restart a server, and to refill an emptied server under load.
+
+    cargo build --release -p nats-server -p loadgen
+    benches/large_stream.py target/release/nats-server --gigabytes 10
+
+The messages are 16 KiB of random bytes. The three stores are in the temporary directory, which TMPDIR chooses. Restarts
+find the files in the page cache as far as it holds them. Three figures with slashes are those of the three servers.
+The exit code is 1 unless, in the end, every replica has exactly the messages that were acknowledged.
+"""
+
+import argparse
+import concurrent.futures
+import contextlib
+import json
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+
+import servers
+import wire
+
+SIZE = 16 * 1024
+# The name that the load generator gives it.
+STREAM = "LOAD0"
+# Clients are on server 0.
+VICTIM = 2
+
+
+def replica(running, number):
+    """What a server says of its own replica: messages, last sequence and bytes. None while it has none."""
+    with contextlib.suppress(OSError):
+        for account in running.monitor(number, "jsz?accounts=true&streams=true").get("account_details") or []:
+            for stream in account.get("stream_detail") or []:
+                if stream["name"] == STREAM:
+                    return tuple(stream["state"][field] for field in ("messages", "last_seq", "bytes"))
+    return None
+
+
+def wait_for(running, number, what, holds, timeout):
+    """Polls a replica until `holds` its number of messages."""
+    began = reported = time.monotonic()
+    while not ((state := replica(running, number)) and holds(state[0])):
+        if running.processes[number].poll() is not None or time.monotonic() - began > timeout:
+            running.fail(number, f"did not get {what}; its messages, last sequence and bytes are {state}")
+        if time.monotonic() - reported > wire.PROGRESS_SECONDS:
+            reported = time.monotonic()
+            print(f"  n{number} has {state[0] if state else 0} messages after {reported - began:.0f} s")
+        time.sleep(0.1)
+
+
+def verify(running, count, timeout):
+    for number in range(3):
+        wait_for(running, number, f"{count} messages", lambda messages: messages >= count, timeout)
+    states = [replica(running, number) for number in range(3)]
+    if len(set(states)) != 1 or states[0][:2] != (count, count):
+        raise SystemExit(f"FAILED: {count} were acknowledged, but messages, last sequence and bytes are {states}")
+    print(f"all three replicas have {count} messages")
+
+
+def fill(running, options, count):
+    pids = ",".join(str(process.pid) for process in running.processes)
+    command = [options.loadgen, running.address, pids, "jspub", "replicas=3", f"size={SIZE}", f"msgs={count}", "inflight=256"]
+    print(f"filling with {count} messages")
+    result = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    print(f"filled in {result['seconds']:.1f} s, {count * SIZE / 1e6 / result['seconds']:.0f} MB a second, "
+          f"with {result['cpu_seconds']:.1f} s of CPU; {running.memory()}")
+
+
+def refill(running, options, count):
+    """Returns how many messages were published meanwhile."""
+    latencies, finished, body = [], threading.Event(), os.urandom(SIZE)
+
+    def publish():
+        def send(number):
+            # With the ID, a repetition stores no second message.
+            connection.publish(f"{STREAM}.0", body, number, message_id=number)
+
+        latencies.append(connection.for_each("published", [len(latencies)], send, patience=1)[0])
+
+    def keep_publishing():
+        while not finished.wait(max(0, 1 / options.rate - latencies[-1])):
+            publish()
+
+    running.stop(VICTIM, within=options.timeout)
+    shutil.rmtree(running.directory / str(VICTIM))
+    with wire.Connection(running.address, options.timeout) as connection, concurrent.futures.ThreadPoolExecutor() as pool:
+        # This one may wait for an election, which is no cost of the refill.
+        publish()
+        began, publisher = time.monotonic(), pool.submit(keep_publishing)
+        try:
+            running.launch(VICTIM, options.server)
+            # It need not have those of the moment that the poll takes.
+            lag = options.rate // 10
+            wait_for(running, VICTIM, "current", lambda has: has >= count + max(1, len(latencies) - lag), options.timeout)
+            current = time.monotonic() - began
+            running.wait_until_healthy(VICTIM, options.timeout)
+            healthy = time.monotonic() - began
+        finally:
+            finished.set()
+        publisher.result()
+    print(f"n{VICTIM} emptied: current after {current:.1f} s, healthy after {healthy:.1f} s; {running.memory()}")
+    if during := sorted(latencies[1:]):
+        print(f"meanwhile {len(during) / healthy:.0f} of {options.rate} publishes a second, one at a time; "
+              f"median {during[len(during) // 2] * 1000:.1f} ms, worst {during[-1] * 1000:.0f} ms")
+    return len(latencies)
+
+
+def main():
+    build = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", pathlib.Path(__file__).parent.parent / "target"))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("server")
+    parser.add_argument("--gigabytes", type=float, default=10)
+    parser.add_argument("--loadgen", default=build / "release/loadgen", help="the load generator (that of the release build)")
+    parser.add_argument("--rate", type=int, default=200, help="publishes a second during the refill (200)")
+    parser.add_argument("--timeout", type=float, default=1800, help="seconds for each step (1800)")
+    options = parser.parse_args()
+    sys.stdout.reconfigure(line_buffering=True)
+    if not shutil.which(options.loadgen):
+        parser.error(f"there is no load generator at {options.loadgen}")
+    size = int(options.gigabytes * 1e9)
+    # Three replicas, and room for the RAFT logs.
+    if shutil.disk_usage(tempfile.gettempdir()).free < 3.5 * size:
+        parser.error(f"{tempfile.gettempdir()} needs {3.5 * options.gigabytes:g} GB of free space")
+    count = size // SIZE
+    # The default limit follows the free space at the start, which the other two replicas have taken by the restart.
+    with servers.start(options.server, "r3", "max_file_store: 1TB") as running:
+        try:
+            fill(running, options, count)
+            verify(running, count, options.timeout)
+            # The kill comes first, while the server still has what the filling left to be done.
+            for how in (signal.SIGKILL, signal.SIGTERM):
+                print(f"n{VICTIM} after {how.name}: {running.restart(VICTIM, how, options.timeout)}")
+                verify(running, count, options.timeout)
+            verify(running, count + refill(running, options, count), options.timeout)
+        finally:
+            running.print_warnings()
+
+
+if __name__ == "__main__":
+    main()
