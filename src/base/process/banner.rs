@@ -490,9 +490,9 @@ mod tests {
             sync_interval: None,
         };
         let lines = jetstream(&facts);
-        assert_eq!(lines.len(), 7 + 9);
+        assert_eq!(lines.len(), 7 + 9 + 1);
         assert_eq!(
-            texts(&lines)[7..],
+            texts(&lines)[7..16],
             [
                 "---------------- JETSTREAM ----------------",
                 "  Strict:          true",
@@ -506,7 +506,18 @@ mod tests {
             ]
         );
         let bare = jetstream(&JetStreamFacts { no_art: true, ..JetStreamFacts::default() });
-        assert_eq!(bare.len(), 6);
+        assert_eq!(bare.len(), 6 + 1);
+    }
+
+    #[test]
+    fn jetstream_banner_ends_with_the_promise_of_durability() {
+        let promise = |sync_interval| {
+            let lines = jetstream(&JetStreamFacts { sync_interval, ..JetStreamFacts::default() });
+            texts(&lines).last().expect("a line").to_string()
+        };
+        assert!(promise(None).starts_with("Messages are synced to disk before they are ack"));
+        let interval = std::time::Duration::from_secs(120);
+        assert!(promise(Some(interval)).ends_with("may lose the last 2m0s"));
     }
 
     #[test]
