@@ -23,6 +23,13 @@ const MAX_UNAPPLIED: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadTicket(u64);
 
+#[cfg(test)]
+impl ReadTicket {
+    pub(crate) fn for_round(round: u64) -> ReadTicket {
+        ReadTicket(round)
+    }
+}
+
 /// The rounds of one member: `base <= readable <= confirmed <= started`.
 pub(super) struct Reads {
     /// The number before the first round.

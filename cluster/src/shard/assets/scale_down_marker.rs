@@ -2,6 +2,8 @@
 //!
 //! Until its own files are synced, confirmed messages or acknowledgements may be only in that log. A
 //! server that finds the file at its start replays the log first.
+//!
+//! Invariant: a power loss undoes neither [`ScaleDownMarker::write`] nor [`ScaleDownMarker::clear`].
 
 use crate::meta::convergence::Asset;
 use jetstream::disk::{Durability, SharedDisk, remove_file_if_exists};
@@ -54,5 +56,39 @@ impl ScaleDownMarker {
             // The next sync meets the error too.
             let _ = self.disk.sync_dir(&self.dir);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jetstream::disk::SimDisk;
+    use std::sync::Arc;
+
+    fn marker(disk: &SimDisk) -> ScaleDownMarker {
+        ScaleDownMarker { disk: Arc::new(disk.clone()), dir: "/stream".into() }
+    }
+
+    #[test]
+    fn a_power_loss_undoes_neither_a_write_nor_a_clear() {
+        for seed in 0..20 {
+            let disk = SimDisk::new(seed);
+            let marker = marker(&disk);
+            marker.disk.create_dir_all(&marker.dir).expect("a directory");
+            disk.sync_all();
+            marker.write("log").expect("a marker");
+            disk.power_loss();
+            assert_eq!(marker.read().as_deref(), Some("log"));
+            marker.clear();
+            disk.power_loss();
+            assert_eq!(marker.read(), None);
+        }
+    }
+
+    #[test]
+    fn an_asset_in_memory_gets_no_file() {
+        let marker = marker(&SimDisk::new(0));
+        marker.write("log").expect("no error");
+        assert!(!marker.disk.exists(&marker.dir) && !marker.remove());
     }
 }

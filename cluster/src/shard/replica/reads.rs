@@ -232,3 +232,44 @@ fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterCon
         (Read::Start(None), _) => cx.changes.resume_deferred(account, &key.name),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GROUP: GroupId = GroupId::new(1);
+
+    /// Reads of the rounds 1 and 2, which have come at 0 s and at 1 s.
+    fn two_reads() -> Reads {
+        let mut reads = Reads::default();
+        for round in [1, 2] {
+            let (ticket, now) = (ReadTicket::for_round(round), Time::from_secs(round - 1));
+            reads.push(GROUP, ticket, Read::Start(None), now);
+        }
+        reads
+    }
+
+    /// For each read that leaves the queue, whether it is served.
+    fn popped(reads: &mut Reads, now: Time, confirmed: &[u64]) -> Vec<bool> {
+        let is_ready = |ticket| confirmed.iter().any(|it| ReadTicket::for_round(*it) == ticket);
+        std::iter::from_fn(|| Some(reads.pop(GROUP, now, is_ready)?.1)).collect()
+    }
+
+    #[test]
+    fn a_read_waits_for_its_own_round() {
+        let mut reads = two_reads();
+        assert_eq!(popped(&mut reads, Time::from_secs(1), &[]), [false; 0]);
+        assert_eq!(popped(&mut reads, Time::from_secs(1), &[1]), [true]);
+        assert_eq!(reads.queues[&GROUP].bytes, READ_BYTES);
+        assert_eq!(popped(&mut reads, Time::from_secs(1), &[1, 2]), [true]);
+        assert_eq!(reads.deadline(), None);
+    }
+
+    #[test]
+    fn an_unconfirmed_read_is_refused_at_its_own_deadline() {
+        let mut reads = two_reads();
+        assert_eq!(popped(&mut reads, MAX_WAIT, &[]), [false]);
+        assert!(reads.deadline().is_some());
+        assert_eq!(popped(&mut reads, MAX_WAIT + Time::from_secs(1), &[]), [false]);
+    }
+}

@@ -1,4 +1,6 @@
 //! The accounts of a server, and what it has promised them.
+//!
+//! Invariant: an account's promise lasts as long as any shard serves it.
 
 use super::{Catalog, lock};
 use crate::api::error::ApiError;
@@ -70,5 +72,31 @@ impl Catalog {
     /// The limits of an account; `None` if no shard serves it.
     pub(super) fn limits(&self, account: &str) -> Option<Arc<Tiers>> {
         lock(&self.accounts).get(account).map(|known| known.limits.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::Settings;
+
+    fn storage(max_storage: i64) -> Tiers {
+        [(String::new(), AccountLimits { max_storage, ..AccountLimits::UNLIMITED })].into()
+    }
+
+    #[test]
+    fn what_is_promised_to_one_account_is_refused_to_others_until_its_last_shard_drops_it() {
+        let catalog = Catalog::new(&Settings::new("/store", 0, 100), 2);
+        let shards = [0, 1].map(|index| ShardId { index, count: 2, first: 0 });
+        for shard in shards {
+            catalog.set_account("A", storage(60), shard);
+        }
+        let admits = |account, bytes| catalog.check_promise(account, &storage(bytes)).is_ok();
+        assert!(admits("B", 40) && admits("B", -1) && !admits("B", 41) && !admits("B", i64::MAX));
+        assert!(admits("A", 100), "new limits replace the old ones");
+        catalog.forget_account("A", shards[0]);
+        assert!(!admits("B", 41));
+        catalog.forget_account("A", shards[1]);
+        assert!(admits("B", 100));
     }
 }
