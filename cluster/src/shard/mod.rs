@@ -606,7 +606,7 @@ impl ClusterState {
                 ShardEvent::Removed(id, _)
                 | ShardEvent::Followed(id, _)
                 | ShardEvent::Repaired(id, _) => replicas.end_store_job(id, event, cx),
-                ShardEvent::Refused(id, reply) => replicas.read(id, Read::Refusal(reply), cx),
+                ShardEvent::Refused(id, reply) => replicas.send_refusal(id, reply, cx),
                 ShardEvent::Scrubbed(scrubbed) => replicas.scrubbed(scrubbed),
                 ShardEvent::NotLed(id, error) => {
                     if let Some(replica) =

@@ -1,12 +1,13 @@
 //! Reads of streams with `read_consistency: strong` (docs/consistency.md).
 //!
 //! Such a read waits here until its replica has applied everything that was committed when it came
-//! ([`Raft::read`](crate::raft::Raft::read)), and is then served as any other.
+//! ([`Raft::read`]), and is then served as any other.
 //!
 //! Invariant: a read that waits is served after its group has confirmed it, or gets an error within [`MAX_WAIT`].
 
 use super::Replicas;
-use crate::raft::{ReadTicket, Time};
+use crate::raft::types::Term;
+use crate::raft::{Raft, ReadTicket, State, Time};
 use crate::shard::api::request::{PendingRequest, RequestInfo};
 use crate::shard::{ClusterContext, is_over_after};
 use jetstream::api::error::ErrorKind;
@@ -33,8 +34,8 @@ const TOO_MANY: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 pub(crate) enum Read {
     DirectGet(Target, Incoming),
     MessageGet(PendingRequest),
-    /// The reply to a publish that has expected another state.
-    Refusal(Outbound),
+    /// The reply to a publish that has expected another state, and the term in which this server led when it refused.
+    Refusal(Outbound, Option<Term>),
     /// A new consumer, with its group if it has one. It asks again; see [`Reads::may_start`].
     Start(Option<GroupId>),
 }
@@ -47,10 +48,19 @@ impl Read {
             + match self {
                 Read::DirectGet(_, message) => of(message),
                 Read::MessageGet(request) => of(request.message()),
-                Read::Refusal(reply) => reply.subject.len() + reply.payload.len(),
+                Read::Refusal(reply, _) => reply.subject.len() + reply.payload.len(),
                 Read::Start(_) => 0,
             }
     }
+
+    /// A refusal has read the state before its round, which proves that state current only while the same leader leads.
+    fn is_outdated(&self, raft: Option<&Raft>) -> bool {
+        matches!(self, Read::Refusal(_, term) if term.is_none() || *term != raft.and_then(led_term))
+    }
+}
+
+fn led_term(raft: &Raft) -> Option<Term> {
+    (raft.state() == State::Leader).then(|| raft.hard_state().term)
 }
 
 /// The reads of one stream, in the order of their tickets and their deadlines.
@@ -162,6 +172,12 @@ impl Replicas {
         }
     }
 
+    /// Sends the refusal of a publish as a [read](Replicas::read).
+    pub fn send_refusal(&self, stream: StreamId, reply: Outbound, cx: &mut ClusterContext<'_>) {
+        let term = self.group_id(stream).and_then(|id| led_term(cx.groups.raft(id)?));
+        self.read(stream, Read::Refusal(reply, term), cx);
+    }
+
     /// Serves the reads that are confirmed, and refuses those that have expired, as long as the turn lasts.
     pub fn serve_reads(&self, cx: &mut ClusterContext<'_>) {
         if cx.work.reads.queues.is_empty() {
@@ -180,7 +196,8 @@ impl Replicas {
             while let Some((read, is_ready)) = cx.work.reads.pop(id, cx.time, |ticket| {
                 is_whole && cx.groups.raft(id).is_some_and(|raft| raft.can_read(ticket))
             }) {
-                serve(stream, read, (!is_ready).then_some(NO_QUORUM), cx);
+                let fails = !is_ready || read.is_outdated(cx.groups.raft(id));
+                serve(stream, read, fails.then_some(NO_QUORUM), cx);
                 served += 1;
                 if is_over_after(served, cx.out) {
                     cx.work.reads.due = cx.time;
@@ -210,12 +227,12 @@ fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterCon
                 cx.out,
             );
         }
-        (Read::Refusal(reply), None) => {
+        (Read::Refusal(reply, _), None) => {
             cx.out.send(account, from, Outgoing::plain(&reply.subject, &reply.payload));
         }
         (
             Read::DirectGet(_, Incoming { reply: to, .. })
-            | Read::Refusal(Outbound { subject: to, .. }),
+            | Read::Refusal(Outbound { subject: to, .. }, _),
             Some(header),
         ) => {
             if !to.is_empty() {

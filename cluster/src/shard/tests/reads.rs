@@ -106,6 +106,27 @@ fn a_leader_without_a_quorum_sends_errors_instead_of_what_it_has() {
     }
 }
 
+#[test]
+fn a_deposed_leader_does_not_refuse_a_publish_that_expects_the_true_state() {
+    let mut cluster = TestCluster::with_stream(config("strong"));
+    let (old, other) = (cluster.leading("S"), cluster.followers("S")[0]);
+    put(&mut cluster, old, "first");
+    cluster.cut_off(old, true);
+    cluster.wait_until("a new leader", |cluster| {
+        let leader = |server| cluster.raft_of(server, "S").and_then(|raft| raft.leader());
+        leader(other).is_some_and(|new| Some(new) != leader(old))
+    });
+    cluster.run_for(Duration::from_millis(100));
+    put(&mut cluster, other, "second");
+    let inbox = cluster.subscribe(old, "got");
+    cluster.publish(old, "s.key", "got", &header("Nats-Expected-Last-Subject-Sequence: 2"), "");
+    cluster.run_for(Duration::from_millis(10));
+    cluster.cut_off(old, false);
+    cluster.seconds(3);
+    let got: Vec<_> = cluster.take(inbox).iter().map(|it| text(&it.header)).collect();
+    assert!(matches!(&got[..], [it] if it.contains("503 No Quorum")), "{got:?}");
+}
+
 /// etcd #9566.
 #[test]
 fn reads_share_a_round_wake_nothing_and_outlive_their_leader() {
