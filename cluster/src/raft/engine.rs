@@ -473,6 +473,12 @@ impl Raft {
         if message.from == self.id {
             return effects.notice(Notice::SameId);
         }
+        // It may have opened its log, or got its route, after the last inquiry.
+        if matches!(message.kind, ExtensionKind::Wake | ExtensionKind::PreVote)
+            && self.waits_for().contains(&message.from)
+        {
+            self.inquire(now, effects);
+        }
         match message.kind {
             ExtensionKind::PreVote => self.on_pre_vote(reply, now, effects),
             ExtensionKind::PreVoteGrant => self.on_pre_vote_grant(message, now, effects),

@@ -86,3 +86,15 @@ fn after_a_power_loss_everywhere_the_replicas_agree_and_have_what_is_older_than_
     cluster.fill(5..6);
     assert!(cluster.content("S").len() >= 2);
 }
+
+#[test]
+fn damaged_members_that_start_one_after_the_other_elect_when_the_last_has_come() {
+    let mut cluster = with_consumer("2m");
+    (0..3).for_each(|server| cluster.kill(server, true));
+    [0, 1].into_iter().for_each(|server| cluster.start(server));
+    cluster.seconds(2);
+    cluster.start(2);
+    let at = cluster.now;
+    cluster.wait_until("health", |cluster| (0..3).all(|it| cluster.health_problem(it).is_none()));
+    assert!(cluster.now.saturating_since(at).as_secs() < 8, "before the inquiries are repeated");
+}
