@@ -54,6 +54,11 @@ impl Liveness {
         self.0.last_seen.store(micros.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
+    /// Whether it is connected, and was heard from less than `silence` ago.
+    pub fn is_live(&self, silence: Time, now: Time) -> bool {
+        self.last_seen().is_some_and(|seen| now < seen + silence)
+    }
+
     /// The later of the times at which a member and its shard were heard from.
     pub(super) fn latest(shard: &Option<Liveness>, member: Time) -> Time {
         shard.as_ref().and_then(Liveness::last_seen).map_or(member, |shard| shard.max(member))
@@ -112,10 +117,14 @@ impl Raft {
     }
 
     /// Whether this member is quiescent and has to be woken: its leader or its quorum is gone, or a Go server has come.
+    /// Only shards count, not the members' last messages: the driver asks once, when a shard is lost.
     pub fn is_orphaned(&self, now: Time) -> bool {
+        let is_live = |shard: &Liveness| shard.is_live(self.parameters.silence(), now);
         let has_partners = || match &self.role {
-            Role::Leader(_) => self.hears_quorum(now),
-            _ => self.has_live_leader(now),
+            Role::Leader(leader) => {
+                self.has_quorum_of(|peer| leader.quiescence.shard_of(peer).is_some_and(is_live))
+            }
+            _ => self.partners().all(is_live),
         };
         self.is_quiescent() && !(self.has_extensions && has_partners())
     }
@@ -189,8 +198,12 @@ impl Raft {
 
     fn hears_quorum(&self, now: Time) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let silence = self.parameters.silence();
-        let is_there = |peer: &&PeerId| **peer == self.id || leader.is_live(**peer, silence, now);
+        self.has_quorum_of(|peer| leader.is_live(peer, self.parameters.silence(), now))
+    }
+
+    /// Whether this member and the peers that are `live` are a quorum.
+    fn has_quorum_of(&self, live: impl Fn(PeerId) -> bool) -> bool {
+        let is_there = |peer: &&PeerId| **peer == self.id || live(**peer);
         self.members.current().peers.iter().filter(is_there).count() >= self.quorum()
     }
 

@@ -20,13 +20,17 @@ use std::sync::PoisonError;
 const BALANCE_AFTER: Time = Time::from_secs(3);
 /// Balancing ends this long after its start or its last transfer. Otherwise leaders stay where operators put them.
 const BALANCE_FOR: Time = Time::from_secs(60);
-/// A server transfers a group if, of the groups it shares with a peer, it leads this many more than the peer.
+/// A server transfers a group if, of the groups it shares with a peer, it leads this many more than the peer,
+/// and one more for each so many groups in use. Among thousands, chance makes more of a difference than that.
 const IMBALANCE: i64 = 3;
+const GROUPS_PER_IMBALANCE: i64 = 50;
 
 /// A shard waits [`COUNT_INTERVAL`] for each so many groups before it counts them again, which takes milliseconds.
 const GROUPS_PER_COUNT: usize = 2_000;
-/// It hands over one more group after each count for so many groups.
+/// It hands over one more group after each count for so many groups, up to a limit: the server that has
+/// returned is still opening logs, and a transfer that takes too long ends in an election.
 const GROUPS_PER_TRANSFER: usize = 100;
+const MAX_BALANCED_PER_COUNT: usize = 32;
 const COUNT_INTERVAL: Time = Time::from_millis(250);
 
 /// Of the quiescent groups that a shard must give up, it transfers so many at once, and so many more at each tick
@@ -210,7 +214,8 @@ impl Leadership {
         self.check_observed(assets, cx);
     }
 
-    /// Hands groups over to the peer that leads the fewest of the groups that it shares with this server.
+    /// Hands groups over to the peer that leads the fewest of the groups that it shares with this server. Only groups
+    /// with clients count and move: an idle leader costs nothing.
     pub fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         self.balancing.take_if(|balancing| balancing.until <= now);
@@ -221,8 +226,11 @@ impl Leadership {
         balancing.count_due = now + COUNT_INTERVAL * (groups / GROUPS_PER_COUNT) as u32;
         // For each peer: how many more of the shared groups this server leads, and those that the peer could take.
         let mut surplus: BTreeMap<PeerId, (i64, Vec<GroupId>)> = BTreeMap::new();
+        let mut in_use = 0;
         for (id, group) in assets.registry().iter() {
-            let Some(raft) = cx.groups.raft(id) else { continue };
+            let raft = cx.groups.raft(id).filter(|_| assets.replicas().has_clients(id, now));
+            let Some(raft) = raft else { continue };
+            in_use += 1;
             if let Some(leader) = raft.leader().filter(|leader| *leader != cx.own) {
                 surplus.entry(leader).or_default().0 -= 1;
             }
@@ -252,11 +260,12 @@ impl Leadership {
             .into_iter()
             .filter(|(_, (_, ids))| !ids.is_empty())
             .map(|(peer, (_, ids))| (total(peer), peer, ids));
-        let best = offers.max().filter(|_| balancing.from <= now);
-        let Some((excess @ IMBALANCE.., peer, mut ids)) = best else { return };
+        let least = IMBALANCE + in_use * by_shard.len() as i64 / GROUPS_PER_IMBALANCE;
+        let best = offers.max().filter(|(excess, ..)| *excess >= least && balancing.from <= now);
+        let Some((excess, peer, mut ids)) = best else { return };
         // Other servers hand over at the same time, so take only a part of the difference.
         let limit = 1 + (groups / GROUPS_PER_TRANSFER).min(excess as usize / 8);
-        let ids = ids.split_off(ids.len().saturating_sub(limit));
+        let ids = ids.split_off(ids.len().saturating_sub(limit.min(MAX_BALANCED_PER_COUNT)));
         let moved = ids.len() as i64;
         // Other shards must not hand over for the same surplus.
         own.iter_mut()

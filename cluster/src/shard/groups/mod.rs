@@ -824,9 +824,15 @@ impl Groups {
             *shard = self.partners.named(message.id, now);
         }
         let is_entry = matches!(&message, Incoming::AppendEntry { record, .. } if !record.entry.entries.is_empty());
+        let is_vote_request = matches!(message, Incoming::VoteRequest { .. });
         // The member fetches what it has dropped when its disk has caught up.
         if !(is_entry && self.is_congested(id)) {
             self.step(id, Input::Message(message), now, out);
+        }
+        // A candidate whose log is worse keeps trying until this member campaigns, so they share its turn.
+        let has_refused = |group: &&mut Group| group.raft.hard_state().vote.is_none();
+        if is_vote_request && let Some(group) = self.groups.get_mut(&id).filter(has_refused) {
+            group.elects_until = now + MAX_ELECTION;
         }
     }
 

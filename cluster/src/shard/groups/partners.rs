@@ -159,8 +159,7 @@ impl Partners {
                 partner.digests.iter().for_each(|digest| payload.put_u32_le(*digest));
                 out.send(account, ClientId::API, Outgoing::plain(to.as_bytes(), &payload));
             }
-            let seen = partner.liveness.last_seen();
-            let is_lost = seen.is_none_or(|seen| seen + parameters.silence() <= now);
+            let is_lost = !partner.liveness.is_live(parameters.silence(), now);
             if is_lost && !std::mem::replace(&mut partner.is_lost, true) {
                 self.suspects.extend(partner.groups.keys().map(|id| (*id, Suspicion::Orphaned)));
             }

@@ -30,7 +30,7 @@ pub(super) const BEHIND_FOR: Time = Time::from_secs(10);
 /// come if all replicas have lost them.
 const MAX_PENDING_WAIT: Time = Time::from_secs(10);
 
-/// A consumer counts as in use for this long after its creation, and after a pull request had to wait.
+/// A consumer counts as in use for this long after its creation, an operation, or a pull request that had to wait.
 const IN_USE_FOR: Time = Time::from_secs(60);
 /// The operations for which a quiescent consumer takes a snapshot. Fewer are replayed sooner than one is written.
 const QUIESCENT_OPERATIONS: usize = 64;
@@ -54,8 +54,10 @@ pub(crate) struct ConsumerReplica {
     delivers: bool,
     /// The reply subjects of the pull requests that the leader holds.
     requests: Vec<Bytes>,
-    /// When the leader last told of any, or the consumer was created.
+    /// When it was last in use; see [`IN_USE_FOR`].
     used_at: Option<Time>,
+    /// The last entry that the log had when it was opened. A replay is no use.
+    replays_until: Index,
     is_push: bool,
     /// Operations applied since the last snapshot.
     operations: usize,
@@ -86,6 +88,7 @@ impl ConsumerReplica {
             delivers: false,
             requests: Vec::new(),
             used_at: (!is_starting).then_some(now),
+            replays_until: Index(0),
             is_push: !assignment.consumer.config.deliver_subject.is_empty(),
             operations: 0,
             encoding: None,
@@ -144,6 +147,7 @@ impl ConsumerReplica {
         let (id, time) = (self.consumer, cx.time);
         match event {
             GroupEvent::Opened(snapshot) => {
+                self.replays_until = cx.groups.raft(self.id).map_or(Index(0), |it| it.last().index);
                 if let Some(snapshot) = snapshot {
                     self.restore(&snapshot.data, cx);
                 }
@@ -284,6 +288,9 @@ impl ConsumerReplica {
             }
         }
         self.operations += record.entry.entries.len();
+        if !ops.is_empty() && record.entry.position().index > self.replays_until {
+            self.used_at = Some(cx.time);
+        }
         cx.with_stream(id, |it, cx| it.apply_to_consumer(id, &ops, cx));
         true
     }

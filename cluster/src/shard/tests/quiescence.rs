@@ -232,3 +232,32 @@ fn a_server_without_a_quorum_campaigns_in_a_few_groups_at_a_time_and_all_recover
     cluster.start(1);
     cluster.wait_until("leaders", |cluster| led_by(cluster, 1, 30) + led_by(cluster, 2, 30) == 30);
 }
+
+/// Its followers' last replies are then newer than the silence of their shards.
+#[test]
+fn a_leader_that_is_cut_off_as_it_becomes_quiescent_does_not_lead_for_ever() {
+    let mut cluster = TestCluster::with_stream(json!({}));
+    let leader = cluster.leading("S");
+    while !cluster.raft_of(leader, "S").is_some_and(|raft| raft.is_quiescent()) {
+        cluster.run_for(Duration::from_millis(10));
+    }
+    cluster.cut_off(leader, true);
+    cluster.seconds(30);
+    assert!(cluster.raft_of(leader, "S").is_some_and(|raft| raft.state() != State::Leader));
+}
+
+#[test]
+fn only_consumers_in_use_are_handed_to_a_server_that_has_returned() {
+    let mut cluster = unused(24);
+    cluster.stop(2);
+    // A real server comes back with a new id, which starts the balancing.
+    let earlier = json!({ "server": { "name": "s2", "id": "OLD", "cluster": "C", "flags": 1 } });
+    cluster.publish_as_system(0, "$SYS.SERVER.OLD.STATSZ", "", earlier.to_string().as_bytes());
+    cluster.seconds(12);
+    cluster.fill(0..1);
+    (0..12).for_each(|number| assert_eq!(cluster.consume(&format!("c{number}"), 1).len(), 1));
+    cluster.start(2);
+    cluster.seconds(30);
+    assert!(led_by(&cluster, 2, 12) >= 2);
+    assert_eq!(led_by(&cluster, 0, 24) - led_by(&cluster, 0, 12), 12);
+}
