@@ -314,7 +314,12 @@ fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let (error, message) = (&response["error"], &response["message"]);
     if !message.is_object() {
         let text = error["description"].as_str().unwrap_or("not an answer of JetStream");
-        return Err(Failure::new(if error["code"] == 404 { 404 } else { 502 }, text));
+        let status = match error["code"].as_u64() {
+            Some(404) => 404,
+            Some(503) => 503,
+            _ => 502,
+        };
+        return Err(Failure::new(status, text));
     }
     let text = |name: &str| message[name].as_str().unwrap_or_default();
     let decoded = |name| BASE64.decode(text(name).as_bytes()).unwrap_or_default();
@@ -346,5 +351,19 @@ impl Layer for Encoder {
     fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged) {
         self.0.lock().fail(&Failure::new(503, close_reason.reason), true);
         self.encode(chunks, &mut drop);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_key_and_a_missing_quorum_keep_their_status() {
+        let statuses = [404, 503, 400].map(|code| {
+            let json = format!(r#"{{"error":{{"code":{code}}}}}"#);
+            stored_message(json.as_bytes()).err().map(|failure| failure.status)
+        });
+        assert_eq!(statuses, [404, 503, 502].map(Some));
     }
 }

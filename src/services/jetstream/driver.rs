@@ -465,13 +465,13 @@ impl Host for Driver<'_> {
     }
 
     fn log(&mut self, level: Level, text: &str) {
+        let is_summed_up = matches!(level, Level::Warn | Level::Error)
+            && !self.subscriptions.warnings.admit(text, Instant::now());
         let level = match level {
+            _ if is_summed_up => line::Level::Debug,
             Level::Debug => line::Level::Debug,
             Level::Info => line::Level::Notice,
-            Level::Warn if self.subscriptions.warnings.admit(text, Instant::now()) => {
-                line::Level::Warn
-            }
-            Level::Warn => line::Level::Debug,
+            Level::Warn => line::Level::Warn,
             Level::Error => line::Level::Error,
         };
         self.publisher.server().log.about(level, &stream_in(text), format_args!("{text}"));

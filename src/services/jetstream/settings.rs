@@ -73,15 +73,7 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
         max_store,
         domain: (!o.domain.is_empty()).then(|| o.domain.clone()),
         strict: !o.no_strict,
-        // Whoever asks for an interval gets the reference's way of waiting for none.
-        guarantees: Guarantees {
-            commit: if o.sync_set && !o.sync_always {
-                Commit::Lazy(o.sync_interval)
-            } else {
-                Commit::Durable
-            },
-            reads: o.read_consistency,
-        },
+        guarantees: Guarantees { commit: commit(o), reads: o.read_consistency },
         keys: keys(o),
         server_name: info.server_name.clone(),
         server_id: info.server_id.clone(),
@@ -409,11 +401,27 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
     all
 }
 
+/// Whoever asks for an interval gets the reference's way of waiting for no sync. An interval of zero allows no loss.
+fn commit(o: &JetStreamOptions) -> Commit {
+    let is_lazy = o.sync_set && !o.sync_always && !o.sync_interval.is_zero();
+    if is_lazy { Commit::Lazy(o.sync_interval) } else { Commit::Durable }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::base::config::options::gateway::RemoteGatewayOptions;
     use crate::base::config::url::Url;
+
+    #[test]
+    fn only_an_interval_above_zero_acknowledges_before_the_sync() {
+        let minute = std::time::Duration::from_secs(60);
+        let of = |sync_set, sync_interval| {
+            commit(&JetStreamOptions { sync_set, sync_interval, ..JetStreamOptions::default() })
+        };
+        assert_eq!(of(true, minute), Commit::Lazy(minute));
+        assert_eq!([of(false, minute), of(true, std::time::Duration::ZERO)], [Commit::Durable; 2]);
+    }
 
     #[test]
     fn a_new_meta_group_expects_its_routes_and_the_gateways_of_other_clusters() {
