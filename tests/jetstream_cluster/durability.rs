@@ -1,4 +1,5 @@
-//! Nothing acknowledged is lost or doubled when real processes are killed, restarted and damaged under load.
+//! Nothing acknowledged is lost or doubled when real processes are killed, restarted and damaged
+//! under load.
 
 use crate::harness::{Client, Cluster, eventually};
 use serde_json::{Value, json};
@@ -8,6 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 const STREAM: &str = "S";
+/// Between two publishes of a producer. It bounds what has to be read back after a slow restart.
+const PACE: Duration = Duration::from_millis(10);
 
 fn with_stream() -> Cluster {
     let cluster = Cluster::start(3);
@@ -18,7 +21,8 @@ fn with_stream() -> Cluster {
     cluster
 }
 
-/// Publishes `<name>.<number>` through one server until `stop`; returns the payloads by acknowledged sequence.
+/// Publishes `<name>.<number>` through one server until `stop`; returns the payloads by
+/// acknowledged sequence.
 fn produce(
     address: SocketAddr,
     name: &str,
@@ -31,11 +35,13 @@ fn produce(
         let earlier = acknowledged.insert(client.publish("s", &payload), payload);
         assert_eq!(earlier, None, "a sequence was acknowledged twice");
         count.fetch_add(1, Ordering::Relaxed);
+        std::thread::sleep(PACE);
     }
     acknowledged
 }
 
-/// Runs `disturb` on a server while two producers publish through another one. Returns what was acknowledged.
+/// Runs `disturb` on a server while two producers publish through another one. Returns what was
+/// acknowledged.
 fn under_load(
     cluster: &mut Cluster,
     victim: usize,

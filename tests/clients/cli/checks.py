@@ -221,7 +221,8 @@ async def benchmarks(_):
     async with tool() as nats:
         few = ("--msgs", "1000", "--no-progress")
         for kind in ["sync", "async", "atomic", "fast"]:
-            made = ("--create", "--stream", kind)
+            # By default each stream reserves a gigabyte, which the disk may not have.
+            made = ("--create", "--stream", kind, "--maxbytes", "10MB")
             assert "msgs/sec" in await nats("bench", "js", "pub", kind, f"{kind}.a", *made, *few)
         for kind, stream in [("consume", "sync"), ("fetch", "async"), ("ordered", "fast")]:
             assert "msgs/sec" in await nats("bench", "js", kind, "--stream", stream, *few)

@@ -39,7 +39,8 @@ pub fn is_wanted(case: &str) -> bool {
 /// What a cluster looks like. Changes take effect when a server starts.
 #[derive(Clone)]
 pub struct Layout {
-    /// The number of servers in each cluster. Several clusters (`C0`, `C1`, …) are joined by gateways.
+    /// The number of servers in each cluster. Several clusters (`C0`, `C1`, …) are joined by
+    /// gateways.
     pub sizes: Vec<usize>,
     /// Whether routes go through proxies, which [`Cluster::partition`] needs.
     pub proxied: bool,
@@ -130,7 +131,8 @@ impl std::ops::Index<usize> for Cluster {
 }
 
 impl Cluster {
-    /// Starts one cluster of that many servers, and waits until it can place streams on all of them.
+    /// Starts one cluster of that many servers, and waits until it can place streams on all of
+    /// them.
     pub fn start(size: usize) -> Cluster {
         Cluster::start_with(Layout::of(size))
     }
@@ -384,8 +386,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until all links are up, and every running server with JetStream knows the others and gets replies
-    /// from a meta leader.
+    /// Waits until all links are up, and every running server with JetStream knows the others and
+    /// gets replies from a meta leader.
     pub fn wait_until_ready(&self) {
         for n in self.running() {
             if self.nodes[n].is_clustered {
@@ -393,10 +395,21 @@ impl Cluster {
                 self.wait_for_gateways(n);
             }
             if self.nodes[n].has_jetstream {
+                self.wait_for_meta_leader(n);
                 self.client(n).api("INFO", Value::Null);
                 self.wait_for_members(n);
             }
         }
+    }
+
+    /// A request that is sent earlier gets no reply, and its client waits for seconds.
+    #[track_caller]
+    fn wait_for_meta_leader(&self, n: usize) {
+        eventually("a meta leader", || {
+            let meta = &self[n].monitor("/jsz")["meta_cluster"];
+            let has_leader = meta["leader"].as_str().is_some_and(|name| !name.is_empty());
+            if meta.is_null() || has_leader { Ok(()) } else { Err(meta.to_string()) }
+        });
     }
 
     /// The running servers besides `n` that have a `cluster` block.
@@ -405,7 +418,8 @@ impl Cluster {
         others.map(|other| &self.nodes[other]).filter(|node| node.is_clustered)
     }
 
-    /// JetStream needs only the route of the system account, so it can be ready before other accounts are connected.
+    /// JetStream needs only the route of the system account, so it can be ready before other
+    /// accounts are connected.
     fn wait_for_routes(&self, n: usize) {
         for peer in self.peers_of(n).filter(|peer| peer.cluster == self.nodes[n].cluster) {
             eventually("all routes", || {
@@ -425,7 +439,8 @@ impl Cluster {
         }
     }
 
-    /// A meta leader needs only a quorum, and places nothing on a server that it has not heard from yet.
+    /// A meta leader needs only a quorum, and places nothing on a server that it has not heard from
+    /// yet.
     fn wait_for_members(&self, n: usize) {
         for peer in self.peers_of(n).filter(|peer| peer.has_jetstream) {
             eventually("all members of the meta group", || {
@@ -440,7 +455,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until the other servers of `n`'s cluster know of a subscription that a client of `n` has made.
+    /// Waits until the other servers of `n`'s cluster know of a subscription that a client of `n`
+    /// has made.
     #[track_caller]
     pub fn wait_for_interest(&self, n: usize, account: &str, subject: &str) {
         let others = self.running().into_iter().filter(|other| *other != n);
@@ -460,7 +476,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until a running server says in its log that it is the meta leader, and has not heard of another since.
+    /// Waits until a running server says in its log that it is the meta leader, and has not heard
+    /// of another since.
     #[track_caller]
     pub fn meta_leader(&self) -> usize {
         let leads = |n: &usize| {
@@ -504,8 +521,8 @@ impl Cluster {
         names.filter_map(|name| self.number_of(name)).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Waits until an asset (`"S"`, or `"S.c"` for a consumer) has `count` peers, all current, and no change of
-    /// peers under way; returns them, sorted.
+    /// Waits until an asset (`"S"`, or `"S.c"` for a consumer) has `count` peers, all current, and
+    /// no change of peers under way; returns them, sorted.
     #[track_caller]
     pub fn settled_peers(&self, asset: &str, count: usize) -> Vec<usize> {
         self.settled_on(asset, |peers| peers.len() == count)
