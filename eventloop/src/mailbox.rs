@@ -145,11 +145,6 @@ impl<M> Sender<M> {
         self.queue.lock().push(message);
         self.mailbox.wake();
     }
-
-    /// The reactor's mailbox.
-    pub fn mailbox(&self) -> &Arc<Mailbox> {
-        &self.mailbox
-    }
 }
 
 #[cfg(test)]

@@ -58,11 +58,6 @@ impl Stage {
         self.messages += 1;
         self.message_bytes += bytes as i64;
     }
-
-    /// The destination.
-    pub fn egress(&self) -> &Arc<Egress> {
-        &self.egress
-    }
 }
 
 /// A thread's stages.

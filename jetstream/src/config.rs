@@ -199,7 +199,7 @@ mod shared_list {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use std::sync::Arc;
 
-    pub fn serialize<T: Serialize, S: Serializer>(
+    pub(super) fn serialize<T: Serialize, S: Serializer>(
         list: &Arc<[T]>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
@@ -207,7 +207,7 @@ mod shared_list {
     }
 
     /// Reads `null` as an empty list.
-    pub fn deserialize<'de, T, D>(deserializer: D) -> Result<Arc<[T]>, D::Error>
+    pub(super) fn deserialize<'de, T, D>(deserializer: D) -> Result<Arc<[T]>, D::Error>
     where
         T: Deserialize<'de>,
         D: Deserializer<'de>,

@@ -2,6 +2,7 @@
 
 // Only `store::file::highway64` allows unsafe code, for checksums.
 #![deny(unsafe_code)]
+#![warn(unreachable_pub)]
 
 pub mod api;
 pub mod backup;

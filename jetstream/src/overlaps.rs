@@ -97,7 +97,7 @@ fn lower<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
 
 impl Subjects {
     /// Sorts subjects.
-    pub fn new<'a>(subjects: impl IntoIterator<Item = &'a [u8]>) -> Subjects {
+    pub(crate) fn new<'a>(subjects: impl IntoIterator<Item = &'a [u8]>) -> Subjects {
         Subjects::hashed_by(RandomState::new(), subjects)
     }
 
@@ -133,7 +133,7 @@ impl Subjects {
     }
 
     /// The first subject that has a literal subject in common with a later one, and the first such.
-    pub fn first_collision(&self) -> Result<Option<(usize, usize)>, TooManyPatterns> {
+    pub(crate) fn first_collision(&self) -> Result<Option<(usize, usize)>, TooManyPatterns> {
         let (mut first, mut left) = (None, MAX_TOKENS);
         for (at, (shape, subjects)) in self.groups.iter().enumerate() {
             let others =
@@ -165,7 +165,7 @@ impl Subjects {
     }
 
     /// The first subject that is a subset of another one.
-    pub fn first_covered(&self) -> Result<Option<usize>, TooManyPatterns> {
+    pub(crate) fn first_covered(&self) -> Result<Option<usize>, TooManyPatterns> {
         let (mut first, mut left) = (None, MAX_TOKENS);
         for (wide, covering) in &self.groups {
             let end = if wide.is_full { wide.len - 1 } else { wide.len };

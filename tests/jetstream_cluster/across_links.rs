@@ -54,7 +54,8 @@ fn pull_consumer(name: &str) -> Value {
     json!({ "durable_name": name, "ack_policy": "explicit", "ack_wait": 1_000_000_000 })
 }
 
-/// Behind a gateway, the messages of a consumer that was new once had the deliver subject as their subject.
+/// Behind a gateway, the messages of a consumer that was new once had the deliver subject as their
+/// subject.
 #[test]
 fn streams_are_read_from_every_server_of_a_super_cluster() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
@@ -202,7 +203,8 @@ fn other_accounts_copy_and_consume_a_stream_through_imports() {
     let port = Port::reserve();
     cluster.nodes[2].extra = format!("leafnodes {{ listen: \"{}\" }}", port.address);
     cluster.start_all();
-    // One leafnode connects the importing account. The other connects the stream's account, and imports by itself.
+    // One leafnode connects the importing account. The other connects the stream's account, and
+    // imports by itself.
     let leaves = [("guest", "GUEST"), ("a", "A")].map(|user| {
         let accounts = SHARING_ACCOUNTS.replace("jetstream: enabled,", "");
         single_leaf(user.1, None, &accounts, remotes(&port, &[user], ""))

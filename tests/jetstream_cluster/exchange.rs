@@ -1,7 +1,7 @@
 //! Servers are replaced one by one under load (docs/replacing.md).
 //!
-//! The exchange replaces this server by itself. With `NATS_PEER_BIN` it begins on a cluster of that program, and
-//! goes back to it.
+//! The exchange replaces this server by itself. With `NATS_PEER_BIN` it begins on a cluster of that
+//! program, and goes back to it.
 
 use crate::harness::{Cluster, Layout, Workload, peer_programs};
 

@@ -1,6 +1,7 @@
 //! The faults of the Jepsen analysis of NATS 2.12.1, with real processes under load.
 //!
-//! With `NATS_PEER_BIN` and `NATS_PEERS` they run on mixed clusters, or on Go servers alone (docs/replacing.md).
+//! With `NATS_PEER_BIN` and `NATS_PEERS` they run on mixed clusters, or on Go servers alone
+//! (docs/replacing.md).
 
 mod seeded;
 
@@ -92,9 +93,9 @@ fn flipped_bits_and_truncated_files_of_a_minority_are_repaired() {
     workload.check(&cluster);
 }
 
-/// Damages one kind of files on server 0, while the others lead. This server repairs them, and then leads everything.
-/// A Go server does not: once it has run beside the others, or failed to start, this server replaces it with an empty
-/// directory.
+/// Damages one kind of files on server 0, while the others lead. This server repairs them, and then
+/// leads everything. A Go server does not: once it has run beside the others, or failed to start,
+/// this server replaces it with an empty directory.
 fn damage_the_first_server(kind: &str, change: Damage) {
     let mut cluster = Cluster::start(3);
     let workload = Workload::with_all_retentions(&cluster, 3);
@@ -124,7 +125,8 @@ fn damage_the_first_server(kind: &str, change: Damage) {
     workload.check(&cluster);
 }
 
-/// A case is named `<kind>_<damage>`. `NATS_PEERS=1,2` damages this server beside Go servers, `NATS_PEERS=0` a Go server.
+/// A case is named `<kind>_<damage>`. `NATS_PEERS=1,2` damages this server beside Go servers,
+/// `NATS_PEERS=0` a Go server.
 #[test]
 #[ignore = "takes minutes, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
 fn damaged_files_in_a_mixed_cluster_lose_nothing() {
@@ -141,7 +143,8 @@ fn damaged_files_in_a_mixed_cluster_lose_nothing() {
     assert!(failed.is_empty(), "{failed:?}");
 }
 
-/// Go servers get `sync_interval: always` from `NATS_PEER_SYNC`; without it they lose what they have confirmed.
+/// Go servers get `sync_interval: always` from `NATS_PEER_SYNC`; without it they lose what they
+/// have confirmed.
 #[test]
 #[ignore = "needs root, loop devices and xfs_io: see docs/replacing.md"]
 fn five_servers_lose_nothing_when_all_lose_power() {
@@ -196,7 +199,8 @@ fn set_clock(dir: &Path, offset_seconds: i64) {
     std::fs::rename(dir.join("next"), dir.join("offset")).expect("renamed");
 }
 
-/// The clocks stay within the duplicate window of each other. Those of Go servers cannot be set this way.
+/// The clocks stay within the duplicate window of each other. Those of Go servers cannot be set
+/// this way.
 #[test]
 #[ignore = "needs libfaketime: see docs/replacing.md"]
 fn clock_steps_lose_nothing() {
@@ -224,7 +228,8 @@ fn clock_steps_lose_nothing() {
     workload.check(&cluster);
 }
 
-/// Removes a server from the meta group through the server `at`; an earlier attempt may have done it.
+/// Removes a server from the meta group through the server `at`; an earlier attempt may have done
+/// it.
 fn remove_server(cluster: &Cluster, at: usize, removed: usize) {
     let (mut system, body) = (cluster.system(at), json!({ "peer": cluster.nodes[removed].name }));
     eventually("the removal", || {
@@ -264,7 +269,8 @@ fn membership_changes_under_partition_lose_nothing() {
         cluster.settled_on(stream, |peers| peers.len() == 3 && !peers.contains(&leader));
     }
 
-    // A server is removed while it is cut off, and another one is killed before the replacements are complete.
+    // A server is removed while it is cut off, and another one is killed before the replacements
+    // are complete.
     workload.wait_until_current(&cluster);
     let removed = cluster.stream_leader("EVENTS");
     let other = cluster.other_than(&[removed]);

@@ -51,8 +51,8 @@ fn with_header(head: &str, header: &str) -> String {
     format!("{head} {0} {0}\r\n{header}\r\n", header.len())
 }
 
-/// Waits until server 1 has handled all that `user`'s account has sent from server 0, and returns the
-/// subjects that `watcher` got meanwhile. It must be on server 1, and subscribed to `end`.
+/// Waits until server 1 has handled all that `user`'s account has sent from server 0, and returns
+/// the subjects that `watcher` got meanwhile. It must be on server 1, and subscribed to `end`.
 fn subjects_until_end(cluster: &Cluster, user: &str, watcher: &mut Client) -> Vec<String> {
     cluster.client_as(0, user).send("end", "", &[], b"");
     std::iter::repeat_with(|| watcher.next_message().subject).take_while(|it| it != "end").collect()

@@ -104,7 +104,8 @@ fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
     assert_eq!(cluster.client(0).fetch("S", "c").text(), "two");
 }
 
-/// The only copy of a stream was lost with a disk or with a removed server, and the log said nothing.
+/// The only copy of a stream was lost with a disk or with a removed server, and the log said
+/// nothing.
 #[test]
 fn the_log_tells_of_servers_that_come_and_go_and_of_streams_that_start_empty() {
     let mut cluster = named_servers();

@@ -1,12 +1,13 @@
 //! Every operation on streams and consumers, with every combination of leaders in a mixed cluster.
 //!
-//! Six servers take turns in running this server and the programs of `NATS_PEER_BIN`. The first three have the tag
-//! `old`, the others `new`. Each case has a stream of its own on the first three, a consumer, and a publisher that
-//! goes on during the operation. `NATS_CASES` keeps the cases whose names contain one of its texts (`move,_01`).
+//! Six servers take turns in running this server and the programs of `NATS_PEER_BIN`. The first
+//! three have the tag `old`, the others `new`. Each case has a stream of its own on the first
+//! three, a consumer, and a publisher that goes on during the operation. `NATS_CASES` keeps the
+//! cases whose names contain one of its texts (`move,_01`).
 //!
-//! Go servers of 2.14 and 2.15 cannot finish each other's changes of peers. With both in the cluster, this server
-//! becomes the meta leader when such changes have waited for [`STALL`], and must then finish them without a loss. All
-//! other operations must succeed under any meta leader.
+//! Go servers of 2.14 and 2.15 cannot finish each other's changes of peers. With both in the
+//! cluster, this server becomes the meta leader when such changes have waited for [`STALL`], and
+//! must then finish them without a loss. All other operations must succeed under any meta leader.
 
 use crate::harness::{Client, Cluster, Layout, eventually, is_wanted, payloads, peer_programs};
 use serde_json::{Value, json};
@@ -94,7 +95,8 @@ impl<'a> Case<'a> {
 
     /// Waits until the stream is on peers that `is` accepts, and its consumer on the same.
     fn settle(&self, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
-        // A follower of version 2.14 calls itself the only replica as soon as the configuration has one.
+        // A follower of version 2.14 calls itself the only replica as soon as the configuration has
+        // one.
         let hosts = || {
             let has_files = |n: &usize| {
                 let streams = self.cluster.nodes[*n].store.path().join("jetstream/A/streams");
@@ -186,8 +188,8 @@ fn consumers_of_all_kinds(case: &mut Case<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// The leader of a consumer asks the stream's leader to remove a message, and the meta leader to delete the consumer,
-/// with forwarded proposals.
+/// The leader of a consumer asks the stream's leader to remove a message, and the meta leader to
+/// delete the consumer, with forwarded proposals.
 fn remove_what_is_not_needed(case: &mut Case<'_>) -> Result<(), String> {
     let mut interest = case.beside("i", json!({ "retention": "interest" }));
     let name = interest.name.clone();
@@ -208,7 +210,8 @@ fn remove_what_is_not_needed(case: &mut Case<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// The mirror has a replicated consumer on its origin, and one of its own. Each server leads all four groups once.
+/// The mirror has a replicated consumer on its origin, and one of its own. Each server leads all
+/// four groups once.
 fn mirror_a_work_queue(case: &mut Case<'_>) -> Result<(), String> {
     let mut origin = case.beside("q", json!({ "retention": "workqueue" }));
     let mut mirror = case.beside("m", json!({ "mirror": { "name": origin.name } }));
@@ -236,8 +239,8 @@ fn mirror_a_work_queue(case: &mut Case<'_>) -> Result<(), String> {
 
 /// Replaces the stream by its backup.
 fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
-    // Go 2.15 leaves the consumers out of a backup if the request to create the stream was repeated before the
-    // first of them, until the stream is updated.
+    // Go 2.15 leaves the consumers out of a backup if the request to create the stream was repeated
+    // before the first of them, until the stream is updated.
     case.update(json!({ "description": "backed up" }))?;
     let (mut receiver, inbox) =
         (case.cluster.client(case.leaders[0]), format!("backup.{}", case.name));
@@ -254,7 +257,8 @@ fn back_up_and_restore(case: &mut Case<'_>) -> Result<(), String> {
     }
     case.api("STREAM.DELETE", "", Value::Null).ok();
     let request = json!({ "config": backup["config"], "state": backup["state"] });
-    // A Go meta leader may pick a server of version 2.14 for an archive of 2.15, which it cannot read.
+    // A Go meta leader may pick a server of version 2.14 for an archive of 2.15, which it cannot
+    // read.
     let is_new_archive = !is_tar(&chunks.concat());
     let has_go_meta_leader = case.cluster.nodes[case.cluster.meta_leader()].program.is_some();
     let may_fail = is_new_archive && has_go_meta_leader && peer_programs().len() > 1;
@@ -310,7 +314,8 @@ fn move_to_new(case: &mut Case<'_>) -> Result<(), String> {
         if case.replicas() == 1 { format!("s{}", 3 + case.leaders[1]) } else { "new".to_owned() };
     let mut config = case.config.clone();
     config["placement"] = json!({ "tags": [tag] });
-    // A meta leader of version 2.14 accepts a repeated request, and a single replica then stops on its way.
+    // A meta leader of version 2.14 accepts a repeated request, and a single replica then stops on
+    // its way.
     let (client, name) = (&mut case.client, &case.name);
     let response = eventually("the move begins", || {
         let info = client.try_api(&format!("STREAM.INFO.{name}"), &Value::Null)?;
@@ -334,7 +339,8 @@ fn remove_peer(case: &mut Case<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs one operation under load. Afterwards every replica must have all messages and the consumer's state.
+/// Runs one operation under load. Afterwards every replica must have all messages and the
+/// consumer's state.
 fn run(
     cluster: &Cluster,
     name: &str,
@@ -387,7 +393,8 @@ fn run(
     outcome
 }
 
-/// A case is named `<operation>_<meta leader><stream leader><consumer leader>`, by the numbers of the servers.
+/// A case is named `<operation>_<meta leader><stream leader><consumer leader>`, by the numbers of
+/// the servers.
 #[test]
 #[ignore = "takes minutes, and is meant for NATS_PEER_BIN: see docs/replacing.md"]
 fn every_operation_works_whoever_leads() {

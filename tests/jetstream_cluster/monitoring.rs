@@ -5,8 +5,8 @@ use crate::health::wait_until_healthy;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// A cluster with the stream `S` and its consumer `c` on all three servers. Of 10 messages, 4 were delivered and
-/// the first 2 acknowledged.
+/// A cluster with the stream `S` and its consumer `c` on all three servers. Of 10 messages, 4 were
+/// delivered and the first 2 acknowledged.
 fn busy_cluster() -> Cluster {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);

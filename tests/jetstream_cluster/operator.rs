@@ -148,7 +148,8 @@ fn the_bytes_of_a_tier_count_once_for_all_replicas() {
             merged(stream(&name(n), replicas, bytes), json!({ "storage": storage }))
         };
         client.create_stream(config(0, 3, -1));
-        // Servers report their usage periodically, and the account's info shows the meta leader's view.
+        // Servers report their usage periodically, and the account's info shows the meta leader's
+        // view.
         let leader = cluster.meta_leader();
         cluster.make_leader(&name(0), leader);
         let mut publisher = cluster.client(leader);

@@ -17,7 +17,8 @@ fn durable(name: &str) -> Value {
     json!({ "durable_name": name, "ack_policy": "explicit" })
 }
 
-/// A stream `S` with the messages "1" to "5", and a consumer `c` that has acknowledged the first two.
+/// A stream `S` with the messages "1" to "5", and a consumer `c` that has acknowledged the first
+/// two.
 fn filled(cluster: &Cluster, config: Value) -> Client {
     let mut client = cluster.client(0);
     client.create_stream(config);

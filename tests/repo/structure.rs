@@ -9,13 +9,21 @@ const MAX_METHODS: usize = 150;
 const MAX_FILES: usize = 12;
 
 /// Each type with its folder, and how many of its fields other modules may see.
-const OWNERS: [(&str, &str, usize); 5] = [
+const OWNERS: [(&str, &str, usize); 6] = [
     ("jetstream/src/shard", "Shard", 0),
     ("jetstream/src/shard", "StreamEntry", 12),
+    ("jetstream/src/shard", "ShardContext", 19),
     ("cluster/src/shard", "ClusterState", 0),
     ("cluster/src/shard", "Replicas", 0),
     ("cluster/src/shard", "StreamReplica", 0),
 ];
+
+/// The modules that only define or borrow what is passed between others, and have no state.
+const INTERFACES: [&str; 4] = ["context.rs", "host.rs", "monitor/info.rs", "settings.rs"];
+
+fn is_test(root: &Path, path: &Path) -> bool {
+    path.starts_with(root.join("tests")) || path.ends_with("tests.rs")
+}
 
 /// The lines one level inside the top-level blocks of formatted code whose first line `is_wanted`.
 fn members(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
@@ -45,7 +53,7 @@ fn the_types_of_a_shard_stay_within_their_limits() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
         let (mut fields, mut shared, mut methods, mut spread) = (0, 0, 0, 0);
         for (path, text) in files(&root) {
-            if !path.starts_with(root.join("tests")) && !path.ends_with("tests.rs") {
+            if !is_test(&root, &path) {
                 let (own_fields, own_shared, own_methods) = count(&text, name);
                 fields += own_fields;
                 shared += own_shared;
@@ -58,6 +66,48 @@ fn the_types_of_a_shard_stay_within_their_limits() {
         assert!(shared <= max_shared, "{name} has {shared} fields that are not private");
         assert!(spread <= MAX_FILES, "{name} has methods in {spread} files");
     }
+}
+
+/// What a file of production code lacks. A file without functions only declares modules.
+fn lacks(text: &str, is_interface: bool) -> Vec<&'static str> {
+    let (code, tests) = text.split_once("mod tests {").unwrap_or((text, ""));
+    let structs = code.lines().filter(|line| !line.starts_with([' ', '/']));
+    let mut structs = structs.filter_map(|line| line.split("struct ").nth(1));
+    let has_type = structs.any(|rest| match count(code, identifier(rest)) {
+        (0, ..) => rest.contains('(') && !rest.contains("pub"),
+        (_, shared, _) => shared == 0,
+    });
+    let is_part_of_owner = OWNERS.iter().any(|(_, name, _)| count(code, name).2 > 0);
+    let rules = [
+        (has_type || is_part_of_owner || is_interface, "a type with private fields"),
+        (code.contains("Invariant") || is_interface, "an invariant"),
+        (tests.contains("#[test]") || code.contains("\nmod tests;"), "tests"),
+    ];
+    let broken = rules.into_iter().filter(|(holds, _)| !holds && code.contains("fn "));
+    broken.map(|(_, what)| what).collect()
+}
+
+#[test]
+fn every_module_of_a_shard_has_a_type_an_invariant_and_tests() {
+    let mut wrong = Vec::new();
+    for dir in ["jetstream/src/shard", "cluster/src/shard"] {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
+        for (path, text) in files(&root).iter().filter(|(path, _)| !is_test(&root, path)) {
+            let missing = lacks(text, INTERFACES.iter().any(|name| *path == root.join(name)));
+            wrong.extend(missing.iter().map(|what| format!("{} lacks {what}", path.display())));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn each_missing_part_of_a_module_is_found() {
+    let whole =
+        "//! Invariant: one.\nstruct A {\n    a: u8,\n}\nfn f() {}\nmod tests {\n#[test]\n}";
+    assert!(lacks(whole, false).is_empty());
+    assert_eq!(lacks(&whole.replace(" a:", " pub a:"), false), ["a type with private fields"]);
+    assert_eq!(lacks(&whole.replace("Invariant", "Note"), false), ["an invariant"]);
+    assert_eq!(lacks(&whole.replace("#[test]", ""), true), ["tests"]);
 }
 
 #[test]

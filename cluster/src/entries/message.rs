@@ -18,9 +18,9 @@ use jetstream::util::time::Timestamp;
 use jetstream::util::varint::{put_uvarint, take_uvarint};
 
 /// The operation code of a message.
-pub const MESSAGE: u8 = 4;
+pub(crate) const MESSAGE: u8 = 4;
 /// The operation code of a compressed message.
-pub const MESSAGE_COMPRESSED: u8 = 14;
+pub(crate) const MESSAGE_COMPRESSED: u8 = 14;
 
 /// Messages of more bytes are compressed if that makes them shorter.
 const COMPRESS_ABOVE: usize = 8 << 10;
@@ -38,7 +38,7 @@ const ALLOWS_ROLLUP: u64 = 1 << 13;
 ///
 /// # Errors
 /// When a part is too long for its length to be written.
-pub fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(), Malformed> {
+pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(), Malformed> {
     let ReplicatedMessage {
         after,
         timestamp,
@@ -101,7 +101,7 @@ fn is_compressible(payload: &[u8]) -> bool {
 ///
 /// # Errors
 /// The message is truncated or cannot be decompressed.
-pub fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, Malformed> {
+pub(crate) fn decode(operation: u8, body: Bytes) -> Result<ReplicatedMessage, Malformed> {
     let bad = || Malformed("jetstream cluster bad replicated stream msg".to_owned());
     if operation == MESSAGE_COMPRESSED {
         let (length, _) = minlz::decode_len(&body).map_err(|_| bad())?;

@@ -1,7 +1,7 @@
 //! The entries in the RAFT logs of streams and consumers.
 
 pub mod consumer;
-pub mod message;
+pub(crate) mod message;
 pub mod stream;
 
 #[cfg(test)]

@@ -389,6 +389,6 @@ fn settle_consumer(consumer: &mut ConsumerAssignment) {
 }
 
 /// Whether `removal` applies to a stored stream, rather than to an earlier one of the same name.
-pub fn is_removed_by(created: DateTime, removal: &StreamAssignment) -> bool {
+pub(crate) fn is_removed_by(created: DateTime, removal: &StreamAssignment) -> bool {
     created.to_timestamp() <= removal.created.to_timestamp()
 }

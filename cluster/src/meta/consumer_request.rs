@@ -17,7 +17,7 @@ const COMPRESSED: u8 = 1;
 
 /// A request to assign or remove a consumer.
 #[derive(Debug)]
-pub struct ConsumerRequest {
+pub(crate) struct ConsumerRequest {
     /// The consumer.
     pub asset: Asset,
     /// Its creation time, which tells it from a later one of the same name.
@@ -31,7 +31,7 @@ impl ConsumerRequest {
     ///
     /// # Errors
     /// It is not a JSON object, a field has the wrong type, or it names no consumer.
-    pub fn decode(payload: &[u8]) -> Result<ConsumerRequest, Malformed> {
+    pub(crate) fn decode(payload: &[u8]) -> Result<ConsumerRequest, Malformed> {
         let json = match payload.split_first() {
             Some((&COMPRESSED, rest)) => decompress(rest)?,
             Some((&PLAIN, rest)) => rest.to_vec(),
@@ -55,7 +55,7 @@ impl ConsumerRequest {
     ///
     /// # Errors
     /// The request has no configuration, or `place` fails.
-    pub fn into_assignment(
+    pub(crate) fn into_assignment(
         self,
         place: impl FnOnce(&ConsumerConfig) -> Result<Group, String>,
     ) -> Result<ConsumerAssignment, String> {

@@ -15,7 +15,7 @@ pub(crate) struct Fields<'a>(Vec<(String, &'a [u8])>);
 pub(crate) struct Unknown(Vec<(String, Box<[u8]>)>);
 
 impl<'a> Fields<'a> {
-    pub fn of(json: &'a [u8]) -> Result<Fields<'a>, Malformed> {
+    pub(crate) fn of(json: &'a [u8]) -> Result<Fields<'a>, Malformed> {
         let end = check_next(json, 0).map_err(|error| Malformed(error.to_string()))?;
         if !json.get(end..).unwrap_or_default().trim_ascii().is_empty() {
             return Err(Malformed("more than one value".to_owned()));
@@ -30,7 +30,7 @@ impl<'a> Fields<'a> {
     }
 
     /// The value of a field; `None` if it is not there, or `null`. Of several, the last one counts.
-    pub fn raw(&mut self, name: &str) -> Option<&'a [u8]> {
+    pub(crate) fn raw(&mut self, name: &str) -> Option<&'a [u8]> {
         let mut found = None;
         self.0.retain(|(own, value)| {
             let is_it = own.eq_ignore_ascii_case(name);
@@ -43,23 +43,26 @@ impl<'a> Fields<'a> {
     }
 
     /// The value of a field, or the type's default if it is missing.
-    pub fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, Malformed> {
+    pub(crate) fn take<T: DeserializeOwned + Default>(
+        &mut self,
+        name: &str,
+    ) -> Result<T, Malformed> {
         let Some(value) = self.raw(name) else { return Ok(T::default()) };
         serde_json::from_slice(value).map_err(|error| Malformed(format!("{name}: {error}")))
     }
 
     /// A point in time; the zero one if it is not there.
-    pub fn time(&mut self, name: &str) -> Result<DateTime, Malformed> {
+    pub(crate) fn time(&mut self, name: &str) -> Result<DateTime, Malformed> {
         Ok(self.take::<Option<DateTime>>(name)?.unwrap_or(DateTime::ZERO))
     }
 
     /// Each field that was not taken, as an object of its own.
-    pub fn into_objects(self) -> impl Iterator<Item = Vec<u8>> {
+    pub(crate) fn into_objects(self) -> impl Iterator<Item = Vec<u8>> {
         self.0.into_iter().map(|(name, value)| Object::new().raw(&name, value).end())
     }
 
     /// All fields that were not taken.
-    pub fn rest(self) -> Unknown {
+    pub(crate) fn rest(self) -> Unknown {
         Unknown(self.0.into_iter().map(|(name, value)| (name, value.into())).collect())
     }
 }
@@ -68,12 +71,12 @@ impl<'a> Fields<'a> {
 pub(crate) struct Object(Vec<u8>);
 
 impl Object {
-    pub fn new() -> Object {
+    pub(crate) fn new() -> Object {
         Object(vec![b'{'])
     }
 
     /// Adds a field whose value is written already.
-    pub fn raw(&mut self, name: &str, json: &[u8]) -> &mut Object {
+    pub(crate) fn raw(&mut self, name: &str, json: &[u8]) -> &mut Object {
         if self.0.len() > 1 {
             self.0.push(b',');
         }
@@ -84,12 +87,12 @@ impl Object {
     }
 
     /// Adds a field.
-    pub fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> &mut Object {
+    pub(crate) fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> &mut Object {
         self.raw(name, &json_of(value))
     }
 
     /// Adds a field unless it has the default value.
-    pub fn unless_default<T: Serialize + Default + PartialEq>(
+    pub(crate) fn unless_default<T: Serialize + Default + PartialEq>(
         &mut self,
         name: &str,
         value: &T,
@@ -98,14 +101,14 @@ impl Object {
     }
 
     /// Adds the preserved unknown fields.
-    pub fn rest(&mut self, unknown: &Unknown) -> &mut Object {
+    pub(crate) fn rest(&mut self, unknown: &Unknown) -> &mut Object {
         for (name, value) in &unknown.0 {
             self.raw(name, value);
         }
         self
     }
 
-    pub fn end(&mut self) -> Vec<u8> {
+    pub(crate) fn end(&mut self) -> Vec<u8> {
         self.0.push(b'}');
         std::mem::take(&mut self.0)
     }

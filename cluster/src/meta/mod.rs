@@ -6,15 +6,15 @@
 //! or a clock.
 
 pub mod assignment;
-pub mod assignments;
-pub mod consumer_request;
+pub(crate) mod assignments;
+pub(crate) mod consumer_request;
 pub mod convergence;
 pub mod group;
 pub(crate) mod json;
 pub mod nodes;
 pub mod op;
 pub mod placement;
-pub mod planner;
+pub(crate) mod planner;
 mod snapshot;
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConf
 use jetstream::util::random::Random;
 
 /// Computes new assignments for the meta leader.
-pub struct Planner<'a> {
+pub(crate) struct Planner<'a> {
     /// The servers to choose from.
     pub choice: Choice<'a>,
     /// For ties, names and ids.
@@ -24,7 +24,7 @@ pub struct Planner<'a> {
 
 /// How a peer leaves a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Departure {
+pub(crate) enum Departure {
     /// At once; the others may go on without it.
     Remove,
     /// When its replacement has the data.
@@ -32,12 +32,17 @@ pub enum Departure {
 }
 
 /// `num_replicas` as a count of peers.
-pub fn count(replicas: i64) -> usize {
+pub(crate) fn count(replicas: i64) -> usize {
     usize::try_from(replicas).unwrap_or(1).max(1)
 }
 
 /// A new group name; `kind` is `S` for streams and `C` for consumers.
-pub fn group_name(kind: char, peers: usize, storage: StorageType, random: &mut Random) -> String {
+pub(crate) fn group_name(
+    kind: char,
+    peers: usize,
+    storage: StorageType,
+    random: &mut Random,
+) -> String {
     let letter = match storage {
         StorageType::File => 'F',
         StorageType::Memory => 'M',
@@ -48,7 +53,7 @@ pub fn group_name(kind: char, peers: usize, storage: StorageType, random: &mut R
 }
 
 /// How many replicas a consumer needs. Interest and work-queue retention need it on every peer of the stream.
-pub fn consumer_replicas(config: &ConsumerConfig, stream: &StreamConfig) -> usize {
+pub(crate) fn consumer_replicas(config: &ConsumerConfig, stream: &StreamConfig) -> usize {
     match stream.retention {
         RetentionPolicy::Limits => count(config.replicas(stream)),
         _ => count(stream.num_replicas),
@@ -134,7 +139,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// When no cluster has enough suitable servers.
-    pub fn stream_group(
+    pub(crate) fn stream_group(
         &mut self,
         config: &StreamConfig,
         nearest: &[String],
@@ -165,7 +170,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// When too few of them are online, or one has reached `max_ha_assets`.
-    pub fn consumer_group(
+    pub(crate) fn consumer_group(
         &mut self,
         stream: &StreamAssignment,
         config: &ConsumerConfig,
@@ -222,7 +227,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// When the change collides with one under way, or no servers suit it.
-    pub fn update_stream(
+    pub(crate) fn update_stream(
         &mut self,
         old: &StreamAssignment,
         config: &StreamConfig,
@@ -278,7 +283,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// When `source` is not its peer, or no servers suit it.
-    pub fn destination(
+    pub(crate) fn destination(
         &mut self,
         stream: &StreamAssignment,
         source: Option<PeerId>,
@@ -303,7 +308,7 @@ impl Planner<'_> {
     }
 
     /// The assignment that reverts the stream's change in progress. `None` if there is nothing to revert to.
-    pub fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
+    pub(crate) fn cancel(&mut self, old: &StreamAssignment) -> Option<StreamAssignment> {
         let origin = match &old.group.desired {
             Some(desired) => desired.origin.clone()?,
             None => old.is_moving().then(|| old.as_origin())?,
@@ -328,7 +333,7 @@ impl Planner<'_> {
 
     /// The group of a stream without the peers `leaving`, and with as many of its missing replicas as can be
     /// placed on servers other than `ignored`. `None` if that changes nothing or leaves no peer.
-    pub fn replace_peers(
+    pub(crate) fn replace_peers(
         &mut self,
         old: &StreamAssignment,
         leaving: &[PeerId],
@@ -383,7 +388,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// When its stream has too few other peers.
-    pub fn resize_consumer(
+    pub(crate) fn resize_consumer(
         &mut self,
         stream: &StreamAssignment,
         group: &Group,
@@ -409,7 +414,7 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// When its stream has no other peer.
-    pub fn replace_consumer_peer(
+    pub(crate) fn replace_consumer_peer(
         &mut self,
         stream: &StreamAssignment,
         old: &ConsumerAssignment,
@@ -425,7 +430,7 @@ impl Planner<'_> {
     }
 
     /// The operation that brings a consumer onto the target peers of its stream, if it needs one.
-    pub fn remap_consumer(
+    pub(crate) fn remap_consumer(
         &mut self,
         old: &ConsumerAssignment,
         stream: &StreamAssignment,
@@ -470,7 +475,11 @@ impl Planner<'_> {
     /// # Errors
     /// When those servers are a quorum of the stream or of a durable consumer, so that they alone may have
     /// something that was acknowledged, or when a remaining peer is offline or another change is under way.
-    pub fn drop_old_peers(&mut self, stream: &Stream, group: &mut Group) -> Result<(), ApiError> {
+    pub(crate) fn drop_old_peers(
+        &mut self,
+        stream: &Stream,
+        group: &mut Group,
+    ) -> Result<(), ApiError> {
         let (nodes, before) = (self.choice.nodes, &stream.assignment.group);
         let can_do_without = |group: &Group| {
             let others = group.peers.iter().filter(|peer| !nodes.is_old(**peer));
@@ -500,7 +509,7 @@ impl Planner<'_> {
 
     /// Rewrites a desired state for servers of version 2.14, which know none: new peers are listed at once, and
     /// peers that are to leave stand in front of those that stay.
-    pub fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
+    pub(crate) fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
         let Some(desired) = group.desired.take() else { return };
         let Desired { mut peers, cluster, preferred, scale_down, .. } = *desired;
         if scale_down {

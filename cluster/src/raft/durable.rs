@@ -7,7 +7,7 @@ use super::types::{AppendEntryResponse, HardState, PeerId, Position, Term, VoteR
 
 /// A value that is on the disk.
 #[derive(Clone, Copy, Debug)]
-pub struct Durable<T>(T);
+pub(super) struct Durable<T>(T);
 
 impl<T: Copy> Durable<T> {
     /// Only `LogView` may call this.

@@ -58,7 +58,7 @@ pub mod storage;
 #[cfg(test)]
 mod tests;
 pub mod types;
-pub mod wire;
+pub(crate) mod wire;
 
 pub use effects::{Effects, Event, Incoming, Input, Notice, Outgoing, Time};
 pub use engine::{Raft, State};

@@ -24,19 +24,17 @@ use super::types::{
 };
 
 /// Bytes of a vote request.
-pub const VOTE_REQUEST_LEN: usize = 32;
+pub(crate) const VOTE_REQUEST_LEN: usize = 32;
 /// Bytes of a vote response.
-pub const VOTE_RESPONSE_LEN: usize = 17;
+pub(crate) const VOTE_RESPONSE_LEN: usize = 17;
 /// Bytes of a reply to an append entry.
-pub const APPEND_ENTRY_RESPONSE_LEN: usize = 25;
+pub(crate) const APPEND_ENTRY_RESPONSE_LEN: usize = 25;
 /// Bytes of an extension. It shares subjects with the three messages above, and differs from them in length.
-pub const EXTENSION_LEN: usize = 33;
+pub(crate) const EXTENSION_LEN: usize = 33;
 /// Bytes of an append entry before its entries.
-pub const APPEND_ENTRY_BASE_LEN: usize = 42;
-/// The maximum number of entries that an append entry can hold.
-pub const MAX_ENTRIES: usize = u16::MAX as usize;
+pub(crate) const APPEND_ENTRY_BASE_LEN: usize = 42;
 /// The longest data of one entry: the reference refuses more.
-pub const MAX_ENTRY_DATA: usize = i32::MAX as usize;
+pub(crate) const MAX_ENTRY_DATA: usize = i32::MAX as usize;
 
 const GRANTED: u8 = 1;
 const EMPTY: u8 = 2;
@@ -51,7 +49,7 @@ pub enum WireError {
     /// An append entry is truncated, or holds an entry of length 0 or of more than [`MAX_ENTRY_DATA`].
     #[error("raft: append entry corrupt")]
     CorruptAppendEntry,
-    /// More than [`MAX_ENTRIES`] entries.
+    /// More than 65,535 entries.
     #[error("raft: append entry can contain a max of 64k entries")]
     TooManyEntries,
     /// An extension of a later version.

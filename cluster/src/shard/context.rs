@@ -46,7 +46,7 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub fn new(
+    pub(crate) fn new(
         settings: Settings,
         shard: ShardId,
         shared: Arc<Shared>,
@@ -69,7 +69,7 @@ impl Services {
         }
     }
 
-    pub fn context<'a>(
+    pub(crate) fn context<'a>(
         &'a mut self,
         engine: &'a mut Shard,
         now: Timestamp,
@@ -118,7 +118,7 @@ pub(crate) struct ClusterContext<'a> {
 
 impl ClusterContext<'_> {
     /// As [`Shard::with_stream`].
-    pub fn with_stream<R>(
+    pub(crate) fn with_stream<R>(
         &mut self,
         id: impl Into<AssetId>,
         f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> R,
@@ -127,7 +127,7 @@ impl ClusterContext<'_> {
     }
 
     /// The same for a call that can fail. A stream that is gone counts as closed.
-    pub fn try_with_stream<T>(
+    pub(crate) fn try_with_stream<T>(
         &mut self,
         id: impl Into<AssetId>,
         f: impl FnOnce(&mut StreamEntry, &mut ShardContext<'_>) -> StoreResult<T>,
@@ -136,18 +136,18 @@ impl ClusterContext<'_> {
     }
 
     /// As [`Shard::context`].
-    pub fn engine_context(&mut self) -> ShardContext<'_> {
+    pub(crate) fn engine_context(&mut self) -> ShardContext<'_> {
         self.engine.context(self.now, self.out)
     }
 
     /// Runs the planner on the assignments as they are with all proposals in flight.
-    pub fn plan<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T) -> T {
+    pub(crate) fn plan<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T) -> T {
         let loads = self.meta.planned().loads(self.settings.rules.max_ha_assets > 0);
         self.plan_with(&loads, plan)
     }
 
     /// The same for consumers, whose placement looks at the load of servers only if `max_ha_assets` is set.
-    pub fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
+    pub(crate) fn plan_without_loads<T>(&mut self, plan: impl FnOnce(&mut Planner<'_>) -> T) -> T {
         if self.settings.rules.max_ha_assets > 0 {
             return self.plan(|planner, _| plan(planner));
         }
@@ -155,7 +155,7 @@ impl ClusterContext<'_> {
     }
 
     /// The same with given loads.
-    pub fn plan_with<T>(
+    pub(crate) fn plan_with<T>(
         &mut self,
         loads: &Loads,
         plan: impl FnOnce(&mut Planner<'_>, &Assignments) -> T,
@@ -167,7 +167,7 @@ impl ClusterContext<'_> {
     }
 
     /// Queues a stream and its consumers as they are assigned now.
-    pub fn requeue(&mut self, account: &str, name: Option<&str>) {
+    pub(crate) fn requeue(&mut self, account: &str, name: Option<&str>) {
         let assignments = self.meta.assignments();
         let origin =
             if assignments.is_recovering() { Origin::Unconfirmed } else { Origin::Recovery };
@@ -180,12 +180,12 @@ impl ClusterContext<'_> {
     }
 
     /// Proposes a change to the assignments. On a follower it does nothing, and the client gets no reply.
-    pub fn propose(&mut self, op: Op) {
+    pub(crate) fn propose(&mut self, op: Op) {
         self.propose_ops(vec![op]);
     }
 
     /// Proposes changes that are applied in this order.
-    pub fn propose_ops(&mut self, mut ops: Vec<Op>) {
+    pub(crate) fn propose_ops(&mut self, mut ops: Vec<Op>) {
         let (Some(term), id) = (self.meta.term(), self.meta.id()) else { return };
         ops.iter_mut().for_each(|op| op.date_desired_state(self.now.to_date_time()));
         let last = |groups: &Groups| groups.raft(id).map_or(0, |raft| raft.last().index.0);
@@ -215,7 +215,7 @@ impl ClusterContext<'_> {
     }
 
     /// Sends a change to the meta leader to propose. The proposal is lost if the leader changes.
-    pub fn forward_proposal(&mut self, op: Op) {
+    pub(crate) fn forward_proposal(&mut self, op: Op) {
         if self.meta.leads() {
             return self.propose(op);
         }
@@ -223,7 +223,7 @@ impl ClusterContext<'_> {
     }
 
     /// Sends a reply in the system account, if there is a reply subject.
-    pub fn send_response(&mut self, reply: &[u8], json: &[u8]) {
+    pub(crate) fn send_response(&mut self, reply: &[u8], json: &[u8]) {
         if !reply.is_empty() {
             let system = &self.settings.system_account;
             self.out.send(system, ClientId::API, Outgoing::plain(reply, json));
@@ -231,23 +231,45 @@ impl ClusterContext<'_> {
     }
 
     /// The members of the meta group.
-    pub fn meta_members(&self) -> &[PeerId] {
+    pub(crate) fn meta_members(&self) -> &[PeerId] {
         self.shards.meta_members(self.meta, self.groups)
     }
 
     /// Whether a peer is reachable, and no reference server.
-    pub fn has_extensions(&self, peer: PeerId) -> bool {
+    pub(crate) fn has_extensions(&self, peer: PeerId) -> bool {
         self.out.has_interest(&self.settings.system_account, repair::subject(peer).as_bytes())
     }
 
     /// The directory of the RAFT logs.
-    pub fn logs_dir(&self) -> PathBuf {
+    pub(crate) fn logs_dir(&self) -> PathBuf {
         self.settings.logs_dir(self.engine)
     }
 
     /// Leaves a group, and removes its log.
-    pub fn close_group(&mut self, id: GroupId, name: &str) {
+    pub(crate) fn close_group(&mut self, id: GroupId, name: &str) {
         let dir = self.logs_dir().join(name);
         self.groups.leave(id, self.engine.disk().clone(), dir, self.out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::meta::assignment::Proposed;
+    use crate::meta::op::Op;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::api::level::REQUIRED_LEVEL;
+    use serde_json::json;
+
+    #[test]
+    fn an_assignment_that_would_be_offline_is_not_proposed() {
+        let mut servers = TestCluster::with_stream(json!({}));
+        let mut stream = servers.assignment("S");
+        let mut config = stream.stream.config;
+        config.metadata.insert(REQUIRED_LEVEL, "99");
+        stream.stream = Proposed::new(config);
+        let leader = servers.meta_leader().expect("a leader");
+        servers.inside(leader, "", |_, cx| cx.propose(Op::UpdateStream(stream)));
+        servers.seconds(1);
+        assert_eq!(servers.assignment("S").stream.unsupported(), None);
     }
 }

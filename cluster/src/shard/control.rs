@@ -1,5 +1,7 @@
 //! Passes the messages of the system account and the periodic work to the parts of a shard that
 //! follow from the meta group's assignments.
+//!
+//! Invariant: however often the shard ticks, that work runs at most once in [`TICK`].
 
 use super::api::consumer;
 use super::assets::{consumer_barrier, migration};
@@ -27,7 +29,7 @@ pub(super) struct Timers {
 
 impl Timers {
     /// `waits`: something waits to be retried.
-    pub fn deadline(&self, waits: bool) -> Time {
+    pub(super) fn deadline(&self, waits: bool) -> Time {
         if waits { self.next_tick.min(self.last_retry + RETRY) } else { self.next_tick }
     }
 

@@ -104,12 +104,12 @@ impl Shared {
 }
 
 impl Total {
-    pub fn get(&self) -> usize {
+    pub(super) fn get(&self) -> usize {
         self.0.iter().map(|part| part.load(Ordering::Relaxed)).sum()
     }
 
     /// Sets a shard's part. The parts share a cache line, so an unchanged one is not written.
-    pub fn set(&self, shard: usize, value: usize) {
+    pub(super) fn set(&self, shard: usize, value: usize) {
         if let Some(part) = self.0.get(shard).filter(|part| part.load(Ordering::Relaxed) != value) {
             part.store(value, Ordering::Relaxed);
         }
@@ -128,7 +128,7 @@ impl Forwarded {
         has_room
     }
 
-    pub fn remove(&self, shard: usize, request: &Request<'_>) {
+    pub(super) fn remove(&self, shard: usize, request: &Request<'_>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Entry::Occupied(mut bytes) = all.entry((shard, request.account.clone())) {
             *bytes.get_mut() = bytes.get().saturating_sub(size(request.message));
@@ -144,7 +144,7 @@ fn size(message: &Incoming) -> usize {
 }
 
 impl Shards {
-    pub fn new(shard: ShardId, shared: Arc<Shared>, settings: &Settings) -> Shards {
+    pub(crate) fn new(shard: ShardId, shared: Arc<Shared>, settings: &Settings) -> Shards {
         Shards {
             shard,
             disabled: None,
@@ -157,17 +157,17 @@ impl Shards {
     }
 
     /// The subject on which a shard receives forwarded requests.
-    pub fn subject(&self, shard: usize) -> String {
+    pub(crate) fn subject(&self, shard: usize) -> String {
         format!("{}{shard}", self.prefix)
     }
 
     /// Whether this shard runs the meta group.
-    pub fn is_meta_shard(&self) -> bool {
+    pub(crate) fn is_meta_shard(&self) -> bool {
         self.shard.index == META_SHARD
     }
 
     /// Has another shard run `command`.
-    pub fn command(
+    pub(crate) fn command(
         &mut self,
         shard: usize,
         command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Send + 'static,
@@ -176,24 +176,24 @@ impl Shards {
     }
 
     /// Has every stream shard run `command`.
-    pub fn command_all(
+    pub(crate) fn command_all(
         &mut self,
         command: impl FnOnce(&mut ClusterState, &mut ClusterContext<'_>) + Clone + Send + 'static,
     ) {
         self.shard.stream_shards().for_each(|shard| self.command(shard, command.clone()));
     }
 
-    pub fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
     /// What the meta shard has last told the stream shards.
-    pub fn view(&self) -> &MetaView {
+    pub(crate) fn view(&self) -> &MetaView {
         &self.view
     }
 
     /// The members of the meta group.
-    pub fn meta_members<'a>(&'a self, meta: &Meta, groups: &'a Groups) -> &'a [PeerId] {
+    pub(crate) fn meta_members<'a>(&'a self, meta: &Meta, groups: &'a Groups) -> &'a [PeerId] {
         if !self.is_meta_shard() {
             return &self.view.members;
         }
@@ -201,16 +201,16 @@ impl Shards {
     }
 
     /// Why this server has left the cluster's JetStream, if it has. It still relays the requests of its clients.
-    pub fn disabled_reason(&self) -> Option<&str> {
+    pub(crate) fn disabled_reason(&self) -> Option<&str> {
         self.disabled.as_deref()
     }
 
-    pub fn is_disabled(&self) -> bool {
+    pub(crate) fn is_disabled(&self) -> bool {
         self.disabled.is_some()
     }
 
     /// Records on all shards that this server has left the cluster's JetStream.
-    pub fn disable(&mut self, reason: String) {
+    pub(crate) fn disable(&mut self, reason: String) {
         self.disabled = Some(reason.clone());
         self.command_all(move |_, cx| cx.shards.disabled = Some(reason));
     }
@@ -320,5 +320,53 @@ impl ClusterContext<'_> {
             self.shard.holds(account, stream)
         });
         self.changes.extend(changes, origin);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::sharding::{assert_all_served, with_streams};
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::json;
+
+    #[test]
+    fn streams_are_spread_over_the_shards_and_found_again_when_their_number_changes() {
+        let mut cluster = with_streams([4, 2, 3], 16, 3);
+        for server in 0..3 {
+            let held: Vec<usize> = cluster
+                .shards(server)
+                .iter()
+                .map(|shard| shard.engine().totals().streams)
+                .collect();
+            assert!(held[0] == 0 && held[1..].iter().all(|count| *count > 0), "{held:?}");
+            assert_eq!(held.iter().sum::<usize>(), 16);
+            assert_eq!(
+                cluster.meta_shard(server).meta_report(cluster.now).expect("a report").ha_assets,
+                33
+            );
+        }
+        assert_all_served(&mut cluster, 16);
+        cluster
+            .profiles
+            .iter_mut()
+            .zip([1, 5, 2])
+            .for_each(|(profile, shards)| profile.shards = shards);
+        cluster.restart_all(false);
+        assert_all_served(&mut cluster, 16);
+        assert!(!cluster.log().contains("orphan"), "{}", cluster.log());
+    }
+
+    /// Forwarding does not pause a client, and a full inbox would pause the publishers of all accounts.
+    #[test]
+    fn a_flood_of_requests_is_dropped_before_it_fills_the_inbox_of_a_shard() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..1);
+        let (inbox, body) =
+            (cluster.subscribe(0, "answers"), format!(r#"{{"seq":1}}{}"#, " ".repeat(1 << 20)));
+        (0..8).for_each(|_| cluster.publish(0, "$JS.API.STREAM.MSG.GET.S", "answers", "", &body));
+        cluster.seconds(1);
+        assert_eq!(cluster.take(inbox).len(), 4);
+        assert_eq!(cluster.api(0, "STREAM.INFO.S", "")["state"]["messages"], 1);
     }
 }

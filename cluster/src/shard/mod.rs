@@ -16,6 +16,8 @@
 //!
 //! Servers communicate only by NATS messages. Nothing here has a thread or a socket: a whole cluster
 //! runs in one test.
+//!
+//! Invariant: a server without a cluster block has no [`ClusterState`], and every call goes straight to its engine.
 
 mod api;
 pub(crate) mod assets;
@@ -27,7 +29,6 @@ mod meta;
 mod monitor;
 mod replica;
 mod settings;
-mod store_dir;
 #[cfg(test)]
 mod tests;
 
@@ -61,9 +62,11 @@ pub use meta::snapshots::MetaCompaction;
 use meta::snapshots::MetaSnapshots;
 pub use monitor::health::HealthCheck;
 use monitor::info::ClusterView;
+use monitor::log::ClusterLog;
 pub use monitor::reports::{DegradedStream, GroupReport, MetaReport, PeerReport};
 use monitor::usage::Usage;
 pub use replica::compaction::Compaction;
+pub(crate) use replica::disk_reserve::remove_file as remove_disk_reserve;
 use replica::disk_reserve::{DiskReserve, FULL_SUBJECT};
 use replica::publish_credit::{self, OwedCredit};
 use replica::reads::{Read, is_strong};
@@ -71,7 +74,6 @@ pub use replica::scrub::Scrub;
 pub use replica::streams::repair::RepairCounts;
 pub use settings::Settings;
 use std::sync::Arc;
-pub use store_dir::recover_store;
 
 /// One shard of a server's JetStream. See the module.
 pub struct ServerShard {
@@ -348,7 +350,7 @@ impl ServerShard {
 
     /// Whether [`ServerShard::next_job`] has a job.
     pub fn has_jobs(&self) -> bool {
-        let has_work = |cluster: &Cluster| cluster.services.groups.has_work();
+        let has_work = |cluster: &Cluster| cluster.services.groups.work().has_work();
         self.engine.has_jobs() || self.cluster.as_deref().is_some_and(has_work)
     }
 
@@ -539,7 +541,7 @@ impl ClusterState {
     fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
         if let GroupEvent::Notice(group, notice) = &event {
             let asset = self.assets.registry().get(id).map(|running| &running.asset);
-            return groups::notify(group, asset, notice, cx.nodes, cx.out);
+            return ClusterLog::new(cx.nodes, cx.out).notice(group, asset, notice);
         }
         if id == cx.meta.id() {
             return self.on_meta_event(event, cx);

@@ -85,3 +85,19 @@ impl Settings {
         std::iter::once(first).chain(&client.alternates).cloned().collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::PeerId;
+
+    #[test]
+    fn no_server_forms_a_meta_group_alone() {
+        let size = |expected_servers| {
+            Settings { expected_servers, ..Settings::default() }
+                .first_members(PeerId([1; 8]))
+                .cluster_size
+        };
+        assert_eq!([0, 1, 5].map(size), [2, 2, 5]);
+    }
+}

@@ -160,19 +160,9 @@ pub struct Core<S: Service> {
 }
 
 impl<S: Service> Core<S> {
-    /// Ticks (milliseconds) since the reactor started.
-    pub fn now(&self) -> u64 {
-        self.now
-    }
-
     /// Connections, including those that only drain.
     pub fn connections(&self) -> usize {
         self.conns.len()
-    }
-
-    /// The thread's stages.
-    pub fn stager(&mut self) -> &mut Stager {
-        &mut self.stager
     }
 
     /// The reactor's mailbox.

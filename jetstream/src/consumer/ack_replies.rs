@@ -16,19 +16,19 @@ struct Held {
 
 impl Confirmations {
     /// An acknowledgement is to be confirmed with the next write.
-    pub fn hold(&mut self, reply: Bytes) {
+    pub(super) fn hold(&mut self, reply: Bytes) {
         self.0.get_or_insert_default().later.push(reply);
     }
 
     /// A write of everything up to here has begun.
-    pub fn start_write(&mut self) {
+    pub(super) fn start_write(&mut self) {
         if let Some(held) = &mut self.0 {
             held.writing.append(&mut held.later);
         }
     }
 
     /// Returns the reply subjects to confirm after a write. If it failed, they all wait for the next.
-    pub fn end_write(&mut self, written: bool) -> Vec<Bytes> {
+    pub(super) fn end_write(&mut self, written: bool) -> Vec<Bytes> {
         let Some(held) = &mut self.0 else { return Vec::new() };
         if !written {
             held.writing.append(&mut held.later);
@@ -43,7 +43,7 @@ impl Confirmations {
     }
 
     /// Whether some wait for a write that has not begun.
-    pub fn is_waiting(&self) -> bool {
+    pub(super) fn is_waiting(&self) -> bool {
         self.0.as_ref().is_some_and(|held| !held.later.is_empty())
     }
 }

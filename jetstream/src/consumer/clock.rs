@@ -61,7 +61,8 @@ impl Consumer {
     /// The wall clock was set.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.last_delivery.iter_mut().chain(&mut self.last_ack));
-        step.shift(self.pending_deadline.iter_mut().chain(&mut self.delete_deadline));
+        step.shift(&mut self.pending_deadline);
+        self.inactivity.clock_stepped(step);
         if let Some(pacing) = &mut self.pacing {
             pacing.clock_stepped(step);
         }

@@ -9,7 +9,7 @@ use crate::util::time::{DateTime, Timestamp};
 use serde::{Serialize, Serializer};
 
 /// The type of the reply to a reset.
-pub const RESET_TYPE: &str = "io.nats.jetstream.api.v1.consumer_reset_response";
+pub(crate) const RESET_TYPE: &str = "io.nats.jetstream.api.v1.consumer_reset_response";
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
 fn is_false(value: &bool) -> bool {

@@ -1,6 +1,7 @@
 //! A consumer's inactivity timeout, pausing, stopping and deletion.
 
 use super::advisory::{Event, is_after};
+use super::inactivity::InactivityTimer;
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::pull::ended;
 use super::{Consumer, ConsumerEffect, Mode, Turn};
@@ -34,18 +35,13 @@ impl Consumer {
             self.store.amend_config(|config| config.inactive_threshold = DEFAULT_THRESHOLD_NANOS);
             DEFAULT_THRESHOLD.saturating_add(jitter)
         };
-        self.inactive_nanos = u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX);
-    }
-
-    fn inactive_threshold(&self) -> Duration {
-        Duration::from_nanos(self.inactive_nanos)
+        self.inactivity = InactivityTimer::new(threshold);
     }
 
     /// Restarts the inactivity timer, if there is a threshold.
     pub(super) fn restart_inactivity(&mut self, now: Timestamp) {
         self.passes.retain(|pass| !matches!(pass, Pass::FindActivity { .. }));
-        let threshold = self.inactive_threshold();
-        self.delete_deadline = (!threshold.is_zero()).then(|| now.saturating_add(threshold));
+        self.inactivity.restart(now);
     }
 
     /// A client answered a message: the consumer is in use.
@@ -53,7 +49,7 @@ impl Consumer {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.last_used = now;
         }
-        if self.delete_deadline.is_some() {
+        if self.inactivity.deadline().is_some() {
             self.restart_inactivity(now);
         }
     }
@@ -70,17 +66,16 @@ impl Consumer {
         from: StreamSequence,
         mut latest: Timestamp,
     ) {
-        self.delete_deadline = None;
-        let threshold = self.inactive_threshold();
+        self.inactivity.set_deadline(None);
+        let threshold = self.inactivity.threshold();
         let last_used = match &self.mode {
             _ if threshold.is_zero() => return,
             Mode::Push(push) if push.active => return,
             Mode::Push(_) => return self.effect(ConsumerEffect::Delete),
             Mode::Pull(pull) => pull.last_used,
         };
-        self.delete_deadline = self.in_use_until(turn, last_used);
-        if self.delete_deadline.is_some() {
-            return;
+        if let Some(until) = self.in_use_until(turn, last_used) {
+            return self.inactivity.set_deadline(Some(until));
         }
         // A client may still be processing a message, so count inactivity from the end of its ack wait.
         for (checked, (stream, pending)) in self.progress.pending.range(from..).enumerate() {
@@ -94,7 +89,7 @@ impl Consumer {
             }
         }
         if latest > turn.now {
-            self.delete_deadline = Some(latest);
+            self.inactivity.set_deadline(Some(latest));
         } else {
             self.effect(ConsumerEffect::Delete);
         }
@@ -102,7 +97,7 @@ impl Consumer {
 
     /// When to look again at a pull consumer that has had requests lately; `None` if it has not.
     fn in_use_until(&mut self, turn: &mut Turn<'_>, last_used: Timestamp) -> Option<Timestamp> {
-        let threshold = self.inactive_threshold();
+        let threshold = self.inactivity.threshold();
         let due = last_used.saturating_add(threshold);
         if due > turn.now {
             return Some(due);

@@ -23,13 +23,13 @@
 //! Every change that must be persisted or replicated goes through [`Consumer::record_delivered`] and
 //! [`Consumer::record_acked`]. Without replicas, these update the consumer's store at once.
 
-pub mod advisory;
+pub(crate) mod advisory;
 mod clock;
 pub mod config;
-pub mod effect;
-pub mod index;
-pub mod info;
-pub mod pull_request;
+pub(crate) mod effect;
+pub(crate) mod index;
+pub(crate) mod info;
+pub(crate) mod pull_request;
 pub mod store;
 pub mod subjects;
 
@@ -39,6 +39,7 @@ mod acks;
 mod dead_letters;
 mod delivery;
 mod flow_control;
+mod inactivity;
 mod lifetime;
 mod num_pending;
 mod pacing;
@@ -50,7 +51,7 @@ mod pull;
 mod push;
 mod redelivery;
 mod replicated;
-pub mod reset;
+pub(crate) mod reset;
 mod retention;
 mod slow_read;
 mod start;
@@ -197,10 +198,7 @@ pub struct Consumer {
     removal_cursor: StreamSequence,
     /// Other unfinished work on all pending messages.
     passes: ThinVec<Pass>,
-    /// The inactive threshold, with jitter; zero for none.
-    inactive_nanos: u64,
-    /// When to look whether it is still in use.
-    delete_deadline: Option<Timestamp>,
+    inactivity: inactivity::InactivityTimer,
     /// When the pause ends.
     pause_deadline: Option<Timestamp>,
     /// The next message is not durable yet.
@@ -288,8 +286,7 @@ impl Consumer {
             pending_deadline: None,
             removal_cursor: StreamSequence::ZERO,
             passes: ThinVec::new(),
-            inactive_nanos: 0,
-            delete_deadline: None,
+            inactivity: Default::default(),
             pause_deadline: None,
             awaits_commit: false,
             reading: Reading::Quick,
@@ -436,7 +433,7 @@ impl Consumer {
         [
             self.pending_deadline,
             self.has_passes().then_some(Timestamp::ZERO),
-            self.delete_deadline,
+            self.inactivity.deadline(),
             self.pause_deadline,
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
@@ -484,7 +481,7 @@ impl Consumer {
                 }
             }
         }
-        if is_due(self.delete_deadline) {
+        if is_due(self.inactivity.deadline()) {
             self.check_inactivity(turn);
         }
         self.check_invariants();

@@ -70,26 +70,26 @@ pub(super) struct NumPending {
 }
 
 impl NumPending {
-    pub fn get(&self) -> u64 {
+    pub(super) fn get(&self) -> u64 {
         u64::try_from(self.count).unwrap_or(0)
     }
 
     /// Counts a matching message, unless the last full count has.
-    pub fn stored(&mut self, sequence: StreamSequence) {
+    pub(super) fn stored(&mut self, sequence: StreamSequence) {
         self.count += i64::from(sequence > self.counted_through);
     }
 
     /// A message was delivered or removed.
-    pub fn decrement(&mut self) {
+    pub(super) fn decrement(&mut self) {
         self.count -= 1;
     }
 
-    pub fn set(&mut self, count: u64) {
+    pub(super) fn set(&mut self, count: u64) {
         self.count = i64::try_from(count).unwrap_or(i64::MAX);
     }
 
     /// The consumer is past `last`, the stream's last message.
-    pub fn reached_end(&mut self, last: StreamSequence) {
+    pub(super) fn reached_end(&mut self, last: StreamSequence) {
         if self.count != 0 {
             (self.count, self.counted_through) = (0, last);
         }

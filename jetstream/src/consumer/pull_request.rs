@@ -28,7 +28,7 @@ const FIELDS: [(&str, Kind); 10] = [
 
 /// How a request takes part in a priority group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct PriorityRequest {
+pub(crate) struct PriorityRequest {
     /// The group.
     pub group: String,
     /// Take part when so many messages are waiting; 0 for any number.
@@ -43,7 +43,7 @@ pub struct PriorityRequest {
 
 /// A request as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PullRequest {
+pub(crate) struct PullRequest {
     /// How long it waits; `None` for as long as somebody listens.
     pub expires: Option<i64>,
     /// The number of messages requested. Zero or less counts as one.
@@ -77,7 +77,7 @@ impl PullRequest {
     ///
     /// # Errors
     /// The error text for the client, if the JSON object is invalid.
-    pub fn parse(body: &[u8]) -> Result<PullRequest, String> {
+    pub(crate) fn parse(body: &[u8]) -> Result<PullRequest, String> {
         let body = body.trim_ascii();
         if body.first() == Some(&b'{') {
             return Self::parse_object(body);
@@ -122,7 +122,7 @@ impl PullRequest {
     }
 
     /// When it ends, if received now.
-    pub fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
         self.expires.map(|nanos| Timestamp::from_nanos(now.nanos().saturating_add(nanos)))
     }
 }

@@ -32,10 +32,10 @@ impl Consumer {
         }
         push.active = active;
         if active {
-            self.delete_deadline = None;
+            self.inactivity.set_deadline(None);
         } else {
             push.heartbeat = None;
-            if self.delete_deadline.is_none() {
+            if self.inactivity.deadline().is_none() {
                 self.restart_inactivity(now);
             }
         }

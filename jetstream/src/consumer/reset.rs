@@ -21,7 +21,7 @@ const FIELDS: [(&str, Kind); 1] = [("seq", Kind::Integer("uint64", 0, i64::MAX))
 ///
 /// # Errors
 /// `10025` when that is not JSON of the request.
-pub fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
+pub(crate) fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
     let mut sequence = 0;
     if !body.is_empty() {
         json_read::decode(body, "JSApiConsumerResetRequest", &FIELDS, &mut |_, value| {

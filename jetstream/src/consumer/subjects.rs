@@ -98,17 +98,17 @@ pub(super) struct Names {
 
 impl Names {
     /// What the reply subjects of its messages start with.
-    pub fn ack_prefix(&self) -> &str {
+    pub(super) fn ack_prefix(&self) -> &str {
         &self.ack_prefix
     }
 
     /// The name of the stream.
-    pub fn stream(&self) -> &str {
+    pub(super) fn stream(&self) -> &str {
         &self.ack_prefix[self.stream_at as usize..self.consumer_at as usize - 1]
     }
 
     /// The name of the consumer.
-    pub fn consumer(&self) -> &str {
+    pub(super) fn consumer(&self) -> &str {
         &self.ack_prefix[self.consumer_at as usize..self.ack_prefix.len() - 1]
     }
 }

@@ -109,7 +109,6 @@ impl Consumer {
         }
         if old.inactive_threshold != new.inactive_threshold {
             self.set_inactive_threshold();
-            self.delete_deadline = None;
             if !self.is_active() {
                 self.restart_inactivity(now);
             }

@@ -20,22 +20,22 @@ impl Gate {
     }
 
     /// Waits for the call that is passing, and refuses all later ones.
-    pub fn close(&self) {
+    pub(super) fn close(&self) {
         *self.lock() = true;
     }
 
-    pub fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         *self.lock()
     }
 
     /// Makes a call that opens or changes paths, unless the gate is closed.
-    pub fn pass<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub(super) fn pass<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let is_closed = self.lock();
         if *is_closed { Err(io::Error::other("the job was abandoned")) } else { call() }
     }
 
     /// The disk behind this gate.
-    pub fn on<'a>(&'a self, disk: &'a SharedDisk) -> GatedDisk<'a> {
+    pub(super) fn on<'a>(&'a self, disk: &'a SharedDisk) -> GatedDisk<'a> {
         GatedDisk { gate: self, disk: disk.as_ref() }
     }
 }

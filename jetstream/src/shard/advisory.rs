@@ -1,4 +1,6 @@
 //! Advisories that are about no single stream or consumer.
+//!
+//! Invariant: an advisory in a tenant's account is built only if its subject has interest there.
 
 use super::api::request::CompletedRequest;
 use super::{ClientId, Outgoing, ShardContext};
@@ -170,5 +172,90 @@ impl ShardContext<'_> {
         };
         let json = self.advisory("server_out_of_space", advisory);
         self.out.send_system("$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE", &json);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::backups::noise;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn transfers_are_told_to_who_listens() {
+        let mut bench = Bench::new();
+        bench.with_data();
+        bench.world.listeners.push("$JS.EVENT.ADVISORY.STREAM.>".to_owned());
+        let (_, archive) = bench.snapshot("S", "");
+        bench.api("STREAM.DELETE.S", "");
+        bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive);
+        let told = |kind: &str| -> Value {
+            let subject = format!("$JS.EVENT.ADVISORY.STREAM.{}.S", kind.to_uppercase());
+            let found =
+                bench.world.sent.iter().find(|(to, ..)| *to == subject).expect("an advisory");
+            let json: Value = serde_json::from_slice(&found.3).expect("JSON");
+            assert_eq!(json["type"], format!("io.nats.jetstream.advisory.v1.{kind}"));
+            assert_eq!(json["stream"], "S");
+            json
+        };
+        assert_eq!(told("snapshot_create")["state"]["messages"], 199);
+        assert!(told("snapshot_complete")["start"].is_string());
+        assert!(told("restore_create").get("bytes").is_none());
+        let complete = told("restore_complete");
+        assert_eq!(complete["bytes"], archive.len());
+        assert!(complete["end"].is_string());
+    }
+
+    #[test]
+    fn who_listens_is_told_why_a_backup_failed() {
+        let mut bench = Bench::new();
+        bench.create("S", "");
+        for number in 0..20 {
+            bench.request("S", &noise(number, 500));
+        }
+        bench.world.listeners.extend(["$JS.EVENT.ADVISORY.>".to_owned(), "backup".to_owned()]);
+        let small = r#"{"deliver_subject":"backup","chunk_size":1024,"window_size":1024}"#;
+        bench.api("STREAM.SNAPSHOT.S", small);
+        bench.after(6);
+        let told = |bench: &Bench| {
+            let told =
+                bench.world.sent.iter().filter(|(to, ..)| to.ends_with("SNAPSHOT_COMPLETE.S"));
+            let json = |body: &[u8]| serde_json::from_slice::<Value>(body).expect("JSON");
+            told.map(|(.., body)| json(body).get("error").cloned()).collect::<Vec<_>>()
+        };
+        assert_eq!(told(&bench), [Some("no flow response".into())]);
+        bench.snapshot("S", "");
+        assert_eq!(told(&bench), [None], "nothing is said of success");
+    }
+
+    #[test]
+    fn requests_beyond_what_may_wait_are_dropped_and_told_of() {
+        let settings = Settings { request_queue_limit: 2, info_queue_limit: 3, ..settings() };
+        let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
+        let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &everybody);
+        for n in 0..4 {
+            bench.publish_in("$G", "$JS.API.STREAM.PURGE.S", &format!("change.{n}"), "", "");
+            bench.publish_in("$G", "$JS.API.STREAM.NAMES", &format!("question.{n}"), "", "");
+        }
+        let replied = |bench: &Bench, kind: &str| {
+            bench.world.sent.iter().filter(|(to, ..)| to.starts_with(kind)).count()
+        };
+        assert_eq!((replied(&bench, "change."), replied(&bench, "question.")), (2, 3));
+        let due = bench.engine.next_deadline();
+        assert!(due.is_some_and(|at| at <= bench.now), "it is told at once");
+        bench.after(0);
+        let advisories: Vec<Value> = bench
+            .world
+            .sent
+            .iter()
+            .filter(|(to, ..)| to == "$JS.EVENT.ADVISORY.API.LIMIT_REACHED")
+            .map(|sent| serde_json::from_slice(&sent.3).expect("JSON"))
+            .collect();
+        let dropped: Vec<&Value> = advisories.iter().map(|advisory| &advisory["dropped"]).collect();
+        assert_eq!(dropped, [2, 1]);
+        assert_eq!(advisories[0]["type"], "io.nats.jetstream.advisory.v1.api_limit_reached");
+        let warning = "JetStream API queue limit reached, dropping 2 requests";
+        assert!(bench.world.log.iter().any(|line| line == warning));
+        bench.after(1);
+        assert_eq!(bench.api("STREAM.NAMES", "")["total"], 0);
     }
 }

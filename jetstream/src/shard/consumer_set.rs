@@ -369,14 +369,14 @@ pub(super) mod tests {
     use crate::consumer::{AckFormat, AlwaysInterested, ConsumerContext, NewConsumer, Turn};
     use crate::store::memory::MemoryStore;
 
-    pub fn store() -> MemoryStore {
+    pub(crate) fn store() -> MemoryStore {
         let stream =
             StreamConfig { name: "S".into(), storage: StorageType::Memory, ..Default::default() };
         MemoryStore::new(stream).expect("a store")
     }
 
     /// A consumer whose filter is its name.
-    pub fn entry(id: u64, name: &str, direct: bool) -> ConsumerEntry {
+    pub(crate) fn entry(id: u64, name: &str, direct: bool) -> ConsumerEntry {
         let (store, now) = (&mut store(), Timestamp::ZERO);
         let config = ConsumerConfig { filter_subject: name.into(), direct, ..Default::default() };
         let context = ConsumerContext {

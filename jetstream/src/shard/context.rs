@@ -107,3 +107,40 @@ impl ShardContext<'_> {
         id
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::disk::Fault;
+    use crate::shard::tests::sharding::Server;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn a_write_that_fails_stops_one_stream_only() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("S", "");
+        bench.create("T", "");
+        assert!(bench.request("S", "stored").contains("\"seq\":1"));
+        disk.set_fault(disk.calls(), Fault::FailFromNow);
+        assert_eq!(bench.api_error("S", "lost")["err_code"], 10077);
+        disk.clear_faults();
+        assert!(bench.engine.failed().is_none());
+        assert_eq!(bench.api_error("S", "refused")["err_code"], 10077);
+        assert!(bench.request("T", "stored").contains("\"seq\":1"));
+        let wrong = bench.engine.check_health("", "", "").expect_err("it is told");
+        assert!(!wrong[0].missing && wrong[0].error.contains("'$G > S'"), "{wrong:?}");
+    }
+
+    #[test]
+    fn a_shard_that_may_not_write_ends_all_of_them() {
+        let mut server = Server::new();
+        let (engine, world) = &mut server.shards[1];
+        engine
+            .context(server.now, world)
+            .store_failed("S", StoreError::PermissionDenied("read-only".to_owned()));
+        server.settle();
+        for (engine, world) in &server.shards {
+            assert!(engine.failed().is_some() && world.subscriptions.is_empty());
+        }
+    }
+}

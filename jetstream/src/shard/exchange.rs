@@ -130,7 +130,7 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub fn new(shard: ShardId) -> Exchange {
+    pub(super) fn new(shard: ShardId) -> Exchange {
         Exchange {
             shard,
             inbox: VecDeque::new(),
@@ -144,22 +144,22 @@ impl Exchange {
 
     /// Whether so many requests wait for the other shards that another one must be dropped. Holding back the
     /// inbox instead would let one account's lists stop the publishers of all.
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.waiting_bytes > MAX_WAITING_BYTES
     }
 
     /// Counts the memory of a request that waits for the other shards.
-    pub fn add_waiting(&mut self, bytes: usize) {
+    pub(super) fn add_waiting(&mut self, bytes: usize) {
         self.waiting_bytes += bytes;
     }
 
     /// That request is answered.
-    pub fn remove_waiting(&mut self, bytes: usize) {
+    pub(super) fn remove_waiting(&mut self, bytes: usize) {
         self.waiting_bytes -= bytes;
     }
 
     /// Queues a call for a shard, which may be this one.
-    pub fn send(
+    pub(super) fn send(
         &mut self,
         to: usize,
         call: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
@@ -172,17 +172,17 @@ impl Exchange {
         }
     }
 
-    pub fn received(&mut self, message: ShardMessage) {
+    pub(super) fn received(&mut self, message: ShardMessage) {
         self.inbox.push_back(message.0);
     }
 
-    pub fn take_outbox(&mut self) -> Vec<(usize, ShardMessage)> {
+    pub(super) fn take_outbox(&mut self) -> Vec<(usize, ShardMessage)> {
         std::mem::take(&mut self.outbox)
     }
 
     /// Has every shard run `query`, and then this one `completion` with the results in any order.
     /// `bytes` is the memory that `completion` holds meanwhile.
-    pub fn gather<T: Send + 'static>(
+    pub(super) fn gather<T: Send + 'static>(
         &mut self,
         bytes: usize,
         query: impl Fn(&mut Shard, Timestamp, &mut dyn Host) -> T + Send + Sync + 'static,
@@ -209,7 +209,7 @@ impl Exchange {
     }
 
     /// The next call that this shard must run. Sends out the gatherings that may begin.
-    pub fn poll(&mut self) -> Option<Continuation> {
+    pub(super) fn poll(&mut self) -> Option<Continuation> {
         let ShardId { index: from, count, .. } = self.shard;
         if let Some(call) = self.inbox.pop_front() {
             return Some(call);

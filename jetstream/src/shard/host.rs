@@ -207,3 +207,17 @@ pub trait Host {
     /// Writes a line to the log.
     fn log(&mut self, level: Level, text: &str);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::World;
+
+    #[test]
+    fn a_shared_payload_is_sent_without_its_line_end_and_not_at_all_if_it_has_none() {
+        let mut world = World::default();
+        assert!(!world.send_shared("A", ClientId::API, b"to", b"", &"cut".into()));
+        assert!(world.send_shared("A", ClientId::API, b"to", b"", &"whole\r\n".into()));
+        assert!(matches!(&world.sent[..], [(.., payload)] if payload == b"whole"));
+    }
+}

@@ -68,7 +68,7 @@ pub(crate) struct IdSource {
 }
 
 impl IdSource {
-    pub fn next<T>(&mut self, new: fn(u64) -> T) -> T {
+    pub(super) fn next<T>(&mut self, new: fn(u64) -> T) -> T {
         self.last += 1;
         new(self.last)
     }
@@ -140,7 +140,7 @@ pub enum Watcher {
 pub(crate) struct GlobalStreamId(u64);
 
 impl GlobalStreamId {
-    pub fn new(shard: super::ShardId, id: StreamId) -> GlobalStreamId {
+    pub(super) fn new(shard: super::ShardId, id: StreamId) -> GlobalStreamId {
         GlobalStreamId(id.0 * shard.count as u64 + shard.index as u64)
     }
 }

@@ -18,6 +18,8 @@
 //!
 //! A shard only routes input, and does what concerns several streams or a stream's name. The work
 //! on one stream is done by its [`StreamEntry`], with the services of a [`ShardContext`].
+//!
+//! Invariant: accounts, entries and the catalog agree on which streams run ([`Shard::check_invariants`]).
 
 pub mod accounts;
 mod advisory;
@@ -62,11 +64,12 @@ pub use ids::{
     AssetId, ConsumerId, GroupId, JobId, RestoreId, SnapshotId, StreamId, StreamKey, Watcher,
 };
 pub use monitor::{
-    AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StoredStreams,
-    StreamDetail, Totals, Unhealthy,
+    AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StreamDetail,
+    Totals, Unhealthy,
 };
 pub use outbox::{ClusterOutbox, Removed, ShardEvent};
 pub use recovery::files::Files;
+pub use recovery::inventory::StoredStreams;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use scheduler::job::Job;
 pub use settings::{Keys, Settings};

@@ -1,13 +1,14 @@
 //! What monitoring shows.
+//!
+//! Invariant: the parts of a report together show each consumer that existed throughout, and each part is bounded.
 
+use super::StoredStreams;
 use super::accounts::usage;
 use super::accounts::usage::UNTIERED;
-use super::recovery::paths;
 use super::{ConsumerId, Host, Shard, ShardContext, StreamEntry, StreamId};
 use crate::api::responses::ClusterInfo;
 use crate::config::{StorageType, StreamConfig};
 use crate::consumer::ConsumerInfo;
-use crate::disk::Disk;
 use crate::quote::quote;
 use crate::stream::sourcing::StreamSourceInfo;
 use crate::types::StreamState;
@@ -16,7 +17,6 @@ use crate::util::work_counter;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::path::Path;
 
 /// The maximum number of streams and consumers that one call of [`Shard::account_detail`] shows.
 const MAX_SHOWN_PER_TURN: usize = 128;
@@ -128,27 +128,6 @@ pub struct DetailCursor {
     stream: String,
     /// The first consumer of that stream that is still to be shown.
     consumer: String,
-}
-
-/// The names of the stream directories in a store, by account. Listing thousands takes long, so the thread that asks
-/// for a health check does it.
-#[derive(Debug, Default)]
-pub struct StoredStreams(BTreeMap<String, Vec<String>>);
-
-impl StoredStreams {
-    /// Lists the streams of one account; an empty name stands for all. It waits for the disk.
-    pub fn list(disk: &dyn Disk, store: &Path, only: &str) -> StoredStreams {
-        let entries = |dir: &Path| disk.list(dir).unwrap_or_default().into_iter();
-        // The directory of an account may be a link.
-        let accounts = entries(store).map(|entry| entry.name);
-        let accounts = accounts.filter(|account| only.is_empty() || account == only);
-        let with_streams = accounts.map(|account| {
-            let streams = entries(&paths::streams(store, &account));
-            let streams = streams.filter(|entry| entry.is_dir && !entry.name.starts_with('.'));
-            (account, streams.map(|entry| entry.name).collect())
-        });
-        StoredStreams(with_streams.collect())
-    }
 }
 
 /// A stream.
@@ -387,7 +366,7 @@ impl Shard {
                 wrong.push(Unhealthy::not_found([name, stream, ""]));
                 continue;
             }
-            for lost in stored.0.get(name).into_iter().flatten() {
+            for lost in stored.of(name) {
                 let is_wanted =
                     (stream.is_empty() || lost == stream) && self.shard.holds(name, lost);
                 // The stream may have been deleted since the listing.
@@ -453,5 +432,47 @@ impl StreamDetail {
             stream_raft_group: String::new(),
             consumer_raft_groups: Vec::new(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::deletion::{CONSUMERS, crowded};
+    use crate::shard::tests::*;
+    use crate::util::work_counter;
+
+    #[test]
+    fn monitoring_shows_many_consumers_in_short_turns() {
+        let mut bench = crowded(&Arc::new(SimDisk::new(1)));
+        for number in 0..200 {
+            bench.create(&format!("t{number:03}"), r#","storage":"memory""#);
+        }
+        bench.consumer("t199", "last", "");
+        let wanted = DetailOptions { streams: true, consumers: true, ..DetailOptions::default() };
+        let mut part = |from: &DetailCursor| {
+            let Bench { engine, world, now, .. } = &mut bench;
+            let (steps, part) =
+                work_counter::of(|| engine.account_detail("$G", &wanted, from, *now, world));
+            assert!(steps < 100 * CONSUMERS as u64, "{steps} steps in one turn");
+            part.expect("an account")
+        };
+        let mut whole = part(&DetailCursor::default());
+        while let Some(from) = whole.rest.take() {
+            whole.append(part(&from));
+        }
+        assert_eq!(whole.stream_detail.len(), 201);
+        let shown = whole.stream_detail.iter().flat_map(|stream| &stream.consumer_detail);
+        let all = (0..CONSUMERS).map(|number| format!("c{number:03}")).chain(["last".to_owned()]);
+        assert!(shown.map(|info| info.name.clone()).eq(all));
+    }
+
+    #[test]
+    fn a_stream_that_is_deleted_during_a_health_check_is_not_lost() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("s", "");
+        let stored = StoredStreams::list(&*disk, &settings().store_dir, "");
+        bench.api("STREAM.DELETE.s", "");
+        assert_eq!(bench.engine.check_assets(["", "", ""], &stored), Ok(()));
     }
 }

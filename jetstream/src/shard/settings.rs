@@ -1,5 +1,6 @@
 //! How JetStream is configured on this server.
 
+use super::recovery::paths::StorePaths;
 use crate::consumer::AckFormat;
 use crate::guarantees::Guarantees;
 use crate::store::file::encryption::{Cipher, EncryptionConfig};
@@ -119,6 +120,10 @@ impl Settings {
         }
     }
 
+    pub(crate) fn paths(&self) -> StorePaths<'_> {
+        StorePaths::new(&self.store_dir)
+    }
+
     /// The account in which an account's requests are answered.
     pub(super) fn replies_in<'a>(&'a self, account: &'a str) -> &'a str {
         self.clustered.as_deref().unwrap_or(account)
@@ -143,5 +148,18 @@ impl Settings {
             messages: or(self.max_buffered_messages, usual.messages),
             bytes: or(self.max_buffered_bytes, usual.bytes),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printed_settings_show_no_key() {
+        let (current, previous) = ("s3cret".to_owned(), "s3cret before".to_owned());
+        let keys = Some(Keys { current, previous, cipher: Cipher::ChaCha });
+        let printed = format!("{:?}", Settings { keys, ..Settings::new("/js", 0, 0) });
+        assert!(printed.contains("ChaCha") && !printed.contains("s3cret"), "{printed}");
     }
 }

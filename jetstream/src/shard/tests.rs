@@ -1,59 +1,57 @@
 //! The engine on a simulated disk, with a recording outside.
 
-mod backlogs;
-mod backups;
-mod consumers;
-mod corrupt_backups;
-mod crash_points;
-mod damage;
-mod deletion;
-mod delivery;
-mod expiry;
-mod management;
-mod mirrors;
-mod origins;
-mod publish;
-mod queries;
-mod recovery;
-mod retention;
-mod sharding;
-mod store_leases;
-mod test_server;
-mod turn_budget;
+pub(crate) mod backlogs;
+pub(crate) mod backups;
+pub(crate) mod consumers;
+pub(crate) mod corrupt_backups;
+pub(crate) mod crash_points;
+pub(crate) mod damage;
+pub(crate) mod deletion;
+pub(crate) mod delivery;
+pub(crate) mod expiry;
+pub(crate) mod management;
+pub(crate) mod mirrors;
+pub(crate) mod origins;
+pub(crate) mod publish;
+pub(crate) mod queries;
+pub(crate) mod sharding;
+pub(crate) mod store_leases;
+pub(crate) mod test_server;
+pub(crate) mod turn_budget;
 
-use super::*;
-use crate::api::responses::AccountLimits;
-use crate::config::StorageType;
-use crate::disk::{Disk as _, SimDisk};
-use crate::guarantees::{Commit, Guarantees};
-use crate::store::error::StoreError;
-use crate::util::clock::WallClock;
-use bytes::Bytes;
-use serde_json::Value;
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
-use sublist::subject::match_literal;
+pub(super) use super::*;
+pub(crate) use crate::api::responses::AccountLimits;
+pub(crate) use crate::config::StorageType;
+pub(crate) use crate::disk::{Disk as _, SimDisk};
+pub(crate) use crate::guarantees::{Commit, Guarantees};
+pub(crate) use crate::store::error::StoreError;
+pub(crate) use crate::util::clock::WallClock;
+pub(crate) use bytes::Bytes;
+pub(crate) use serde_json::Value;
+pub(crate) use std::collections::{BTreeMap, VecDeque};
+pub(crate) use std::time::Duration;
+pub(crate) use sublist::subject::match_literal;
 
-mod disk_jobs;
-mod durable_changes;
-mod group_commit;
-mod offline;
-mod random;
-mod requests;
-mod sync_counts;
-mod system;
-mod transfers;
+pub(crate) mod disk_jobs;
+pub(crate) mod durable_changes;
+pub(crate) mod group_commit;
+pub(crate) mod offline;
+pub(crate) mod random;
+pub(crate) mod requests;
+pub(crate) mod sync_counts;
+pub(crate) mod system;
+pub(crate) mod transfers;
 
 /// What the engine asked for, with subscriptions by subject.
 #[derive(Default)]
-pub(super) struct World {
+pub(crate) struct World {
     pub subscriptions: Vec<(String, String, Target)>,
     /// Subjects that somebody else listens on.
-    listeners: Vec<String>,
-    sent: Vec<(String, String, Vec<u8>, Vec<u8>)>,
-    log: Vec<String>,
-    watched: BTreeMap<Watcher, (String, Option<String>)>,
-    is_turn_over: bool,
+    pub listeners: Vec<String>,
+    pub sent: Vec<(String, String, Vec<u8>, Vec<u8>)>,
+    pub log: Vec<String>,
+    pub watched: BTreeMap<Watcher, (String, Option<String>)>,
+    pub is_turn_over: bool,
 }
 
 impl Host for World {
@@ -115,7 +113,7 @@ impl Host for World {
     }
 }
 
-struct Counting(u8);
+pub(crate) struct Counting(pub u8);
 
 impl RandomSource for Counting {
     fn fill(&mut self, buffer: &mut [u8]) {
@@ -127,11 +125,11 @@ impl RandomSource for Counting {
 }
 
 /// An engine with its world, at a time that only goes on when told.
-struct Bench {
-    engine: Shard,
-    world: World,
-    now: Timestamp,
-    inboxes: u64,
+pub(crate) struct Bench {
+    pub engine: Shard,
+    pub world: World,
+    pub now: Timestamp,
+    pub inboxes: u64,
 }
 
 fn lazy_settings(interval: Duration) -> Settings {
@@ -139,17 +137,17 @@ fn lazy_settings(interval: Duration) -> Settings {
     Settings { guarantees, ..settings() }
 }
 
-fn settings() -> Settings {
+pub(crate) fn settings() -> Settings {
     Settings::new("/js", 1 << 20, 1 << 30)
 }
 
-fn tiers(limits: AccountLimits) -> Option<Tiers> {
+pub(crate) fn tiers(limits: AccountLimits) -> Option<Tiers> {
     Some(Tiers::from([(accounts::usage::UNTIERED.to_owned(), limits)]))
 }
 
 impl Shard {
     /// Lists the store and checks it, as `/healthz` does.
-    fn check_health(
+    pub fn check_health(
         &self,
         account: &str,
         stream: &str,
@@ -170,11 +168,15 @@ fn journaled(disk: &SimDisk) -> SharedDisk {
 }
 
 impl Bench {
-    fn with(disk: SharedDisk, settings: Settings, accounts: &[(&str, Option<Tiers>)]) -> Bench {
+    pub(super) fn with(
+        disk: SharedDisk,
+        settings: Settings,
+        accounts: &[(&str, Option<Tiers>)],
+    ) -> Bench {
         Bench::started(disk, settings, accounts, Timestamp::from_seconds(1_700_000_000))
     }
 
-    fn started(
+    pub(super) fn started(
         disk: SharedDisk,
         settings: Settings,
         accounts: &[(&str, Option<Tiers>)],
@@ -188,30 +190,30 @@ impl Bench {
             inboxes: 0,
         };
         for (name, limits) in accounts {
-            let facts = AccountSpec {
+            let spec = AccountSpec {
                 name: (*name).to_owned(),
                 limits: limits.clone(),
                 is_system: *name == "$SYS",
                 asks_elsewhere: false,
                 owns_cluster_traffic: false,
             };
-            let added = bench.engine.set_account(facts, bench.now, &mut bench.world);
+            let added = bench.engine.set_account(spec, bench.now, &mut bench.world);
             added.expect("the server has room");
         }
         bench.settle();
         bench
     }
 
-    fn on(disk: SharedDisk) -> Bench {
+    pub(super) fn on(disk: SharedDisk) -> Bench {
         Bench::with(disk, settings(), &[("$G", tiers(AccountLimits::UNLIMITED))])
     }
 
-    fn new() -> Bench {
+    pub(super) fn new() -> Bench {
         Bench::on(Arc::new(SimDisk::new(1)))
     }
 
     /// Publishes as a client of an account would; the message goes to whoever subscribed.
-    fn publish_in(
+    pub(super) fn publish_in(
         &mut self,
         account: &str,
         subject: &str,
@@ -237,7 +239,7 @@ impl Bench {
     }
 
     /// Commits, and delivers until there is nothing more to deliver.
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         loop {
             if self.engine.next_deadline().is_some_and(|at| at <= self.now) {
                 self.engine.tick(self.now, &mut self.world);
@@ -251,7 +253,7 @@ impl Bench {
     }
 
     /// What is sent to a reply subject for a message.
-    fn request_in(
+    pub(super) fn request_in(
         &mut self,
         account: &str,
         subject: &str,
@@ -270,30 +272,30 @@ impl Bench {
         .collect()
     }
 
-    fn request(&mut self, subject: &str, body: &str) -> String {
+    pub(super) fn request(&mut self, subject: &str, body: &str) -> String {
         let mut responses = self.request_in("$G", subject, "", body);
         assert_eq!(responses.len(), 1, "{subject}: {responses:?}");
         responses.remove(0)
     }
 
-    fn api(&mut self, call: &str, body: &str) -> Value {
+    pub(super) fn api(&mut self, call: &str, body: &str) -> Value {
         let response = self.request(&format!("$JS.API.{call}"), body);
         serde_json::from_str(&response).expect("JSON")
     }
 
-    fn create(&mut self, name: &str, rest: &str) -> Value {
+    pub(super) fn create(&mut self, name: &str, rest: &str) -> Value {
         let body = format!(r#"{{"name":"{name}"{rest}}}"#);
         self.api(&format!("STREAM.CREATE.{name}"), &body)
     }
 
-    fn consumer(&mut self, stream: &str, name: &str, rest: &str) -> Value {
+    pub(super) fn consumer(&mut self, stream: &str, name: &str, rest: &str) -> Value {
         let body = format!(
             r#"{{"stream_name":"{stream}","config":{{"durable_name":"{name}","ack_policy":"explicit"{rest}}}}}"#
         );
         self.api(&format!("CONSUMER.CREATE.{stream}.{name}"), &body)
     }
 
-    fn after(&mut self, seconds: i64) {
+    pub(super) fn after(&mut self, seconds: i64) {
         self.now = Timestamp::from_nanos(self.now.nanos() + seconds * 1_000_000_000);
         while self.engine.next_deadline().is_some_and(|at| at <= self.now) {
             self.engine.tick(self.now, &mut self.world);
@@ -302,7 +304,7 @@ impl Bench {
     }
 }
 
-fn code(response: &Value) -> u64 {
+pub(crate) fn code(response: &Value) -> u64 {
     response["error"]["err_code"].as_u64().unwrap_or(0)
 }
 
@@ -354,28 +356,6 @@ fn lazy_commits_are_made_durable_by_the_interval() {
     assert_ne!(disk.sync_counts().files, before);
 }
 
-/// Set back by an hour, the clock kept everything that runs from ending for that hour.
-#[test]
-fn what_runs_ends_in_time_when_the_clock_is_set() {
-    for seconds in [-3600, 3600] {
-        let mut bench = Bench::new();
-        bench.create("S", "");
-        bench.consumer("S", "C", "");
-        bench.world.listeners.push("r".to_owned());
-        let request = r#"{"expires":10000000000}"#;
-        bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.C", "r", "", request);
-        bench.settle();
-        let told = |bench: &Bench| bench.world.sent.iter().filter(|(to, ..)| to == "r").count();
-        let mut clock = WallClock::new(bench.now, Duration::ZERO);
-        bench.now = Timestamp::from_seconds(bench.now.seconds() + seconds);
-        bench.engine.clock_stepped(clock.look(bench.now, Duration::ZERO).expect("a step"));
-        bench.after(9);
-        assert_eq!(told(&bench), 0);
-        bench.after(2);
-        assert_eq!(told(&bench), 1, "it has expired");
-    }
-}
-
 #[test]
 fn everything_comes_back_after_a_restart() {
     let disk = Arc::new(SimDisk::new(1));
@@ -422,91 +402,6 @@ fn acknowledged_messages_survive_a_power_loss() {
 }
 
 #[test]
-fn identical_streams_are_created_twice_and_others_refused() {
-    let mut bench = Bench::new();
-    bench.create("S", r#","subjects":["a"]"#);
-    assert_eq!(code(&bench.create("S", r#","subjects":["a"]"#)), 0);
-    assert_eq!(code(&bench.create("S", r#","subjects":["b"]"#)), 10058);
-    assert_eq!(code(&bench.create("T", r#","subjects":["a"]"#)), 10065);
-    assert_eq!(code(&bench.create("R", r#","num_replicas":3"#)), 10074);
-    assert_eq!(code(&bench.api("STREAM.CREATE.X", r#"{"name":"Y"}"#)), 10056);
-    assert_eq!(code(&bench.api("STREAM.CREATE.X", r#"{"name":"X","sealed":true}"#)), 10052);
-    assert_eq!(code(&bench.api("STREAM.UPDATE.X", r#"{"name":"X"}"#)), 10059);
-}
-
-#[test]
-fn updates_move_subscriptions_and_limits() {
-    let mut bench = Bench::new();
-    bench.create("S", r#","subjects":["a","b"],"max_bytes":1000"#);
-    assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 1000);
-    let updated = bench.api(
-        "STREAM.UPDATE.S",
-        r#"{"name":"S","subjects":["b","c"],"allow_direct":true,"max_bytes":3000}"#,
-    );
-    assert_eq!(updated["config"]["max_bytes"], 3000);
-    assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 3000);
-    assert_eq!(bench.request_in("$G", "a", "", "x"), [] as [String; 0]);
-    assert_eq!(bench.request("c", "x"), r#"{"stream":"S","seq":1}"#);
-    let direct = bench.request("$JS.API.DIRECT.GET.S", r#"{"seq":1}"#);
-    assert!(direct.ends_with("\r\n\r\nx"), "{direct}");
-    let last = bench.request("$JS.API.DIRECT.GET.S.c", "");
-    assert!(last.contains("Nats-Sequence: 1\r\n"), "{last}");
-    bench.api("STREAM.DELETE.S", "");
-    assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 0);
-}
-
-#[test]
-fn accounts_have_limits_of_their_own() {
-    let limits = AccountLimits {
-        max_storage: 200,
-        max_streams: 1,
-        max_consumers: 1,
-        ..AccountLimits::UNLIMITED
-    };
-    let accounts = [("A", tiers(limits)), ("B", None)];
-    let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings(), &accounts);
-    let mut api = |account: &str, call: &str, body: &str| -> Value {
-        let responses = bench.request_in(account, &format!("$JS.API.{call}"), "", body);
-        serde_json::from_str(&responses[0]).expect("JSON")
-    };
-    assert_eq!(code(&api("A", "STREAM.CREATE.S", r#"{"name":"S","max_bytes":300}"#)), 10047);
-    assert_eq!(code(&api("A", "STREAM.CREATE.S", r#"{"name":"S"}"#)), 0);
-    assert_eq!(code(&api("A", "STREAM.CREATE.T", r#"{"name":"T"}"#)), 10027);
-    let consumer = |name: &str| {
-        format!(
-            r#"{{"stream_name":"S","config":{{"durable_name":"{name}","ack_policy":"explicit"}}}}"#
-        )
-    };
-    assert_eq!(code(&api("A", "CONSUMER.CREATE.S.a", &consumer("a"))), 0);
-    assert_eq!(code(&api("A", "CONSUMER.CREATE.S.b", &consumer("b"))), 10026);
-    assert_eq!(code(&api("B", "STREAM.CREATE.S", r#"{"name":"S"}"#)), 10039);
-    let payload = "x".repeat(100);
-    let ack = bench.request_in("A", "S", "", &payload);
-    assert_eq!(ack, [r#"{"stream":"S","seq":1}"#]);
-    let refused = bench.request_in("A", "S", "", &payload);
-    assert!(refused[0].contains("\"err_code\":10002"), "{refused:?}");
-}
-
-#[test]
-fn promises_to_accounts_must_be_kept() {
-    let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
-    let mut engine = Shard::new(settings(), Arc::new(SimDisk::new(1)), secrets, 7);
-    let limits = AccountLimits { max_memory: 1 << 19, ..AccountLimits::UNLIMITED };
-    let mut add = |name: &str| {
-        let facts = AccountSpec {
-            name: name.to_owned(),
-            limits: tiers(limits),
-            is_system: false,
-            asks_elsewhere: false,
-            owns_cluster_traffic: false,
-        };
-        engine.set_account(facts, Timestamp::from_seconds(1), &mut World::default())
-    };
-    assert!(add("A").is_ok() && add("B").is_ok());
-    assert!(add("C").is_err_and(|error| error.err_code == 10028));
-}
-
-#[test]
 fn interest_streams_keep_only_what_somebody_needs() {
     let mut bench = Bench::new();
     bench.create("I", r#","retention":"interest""#);
@@ -529,40 +424,6 @@ fn interest_streams_keep_only_what_somebody_needs() {
     assert_eq!(messages(&mut bench), 1);
     bench.api("CONSUMER.DELETE.I.b", "");
     assert_eq!(messages(&mut bench), 0, "the last consumer is gone");
-}
-
-/// Consumers went by the retention the stream had when they came: after an update to interest, what
-/// they acknowledged stayed.
-#[test]
-fn updates_of_retention_reach_consumers() {
-    let mut bench = Bench::new();
-    bench.create("S", "");
-    bench.consumer("S", "c", "");
-    for n in 1..=4 {
-        bench.request("S", &n.to_string());
-    }
-    let messages = |bench: &mut Bench| bench.api("STREAM.INFO.S", "")["state"]["messages"].clone();
-    let mut acked = 0;
-    let mut acknowledge = |bench: &mut Bench| {
-        acked += 1;
-        bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
-        let ack = format!("$JS.ACK.S.c.1.{acked}.{acked}.0.0");
-        bench.publish_in("$G", &ack, "", "", "+ACK");
-        bench.settle();
-    };
-    acknowledge(&mut bench);
-    assert_eq!(messages(&mut bench), 4);
-    let update = |bench: &mut Bench, retention: &str| {
-        let body = format!(r#"{{"name":"S","retention":"{retention}"}}"#);
-        assert_eq!(code(&bench.api("STREAM.UPDATE.S", &body)), 0);
-    };
-    update(&mut bench, "interest");
-    assert_eq!(messages(&mut bench), 3, "the first was acknowledged");
-    acknowledge(&mut bench);
-    assert_eq!(messages(&mut bench), 2);
-    update(&mut bench, "limits");
-    acknowledge(&mut bench);
-    assert_eq!(messages(&mut bench), 2);
 }
 
 #[test]
@@ -645,60 +506,6 @@ fn idle_consumers_go_away_with_their_subscriptions() {
 }
 
 #[test]
-fn answers_count_and_are_told_to_who_listens() {
-    let mut bench = Bench::new();
-    bench.world.listeners.push("$JS.EVENT.ADVISORY.>".to_owned());
-    bench.create("S", "");
-    bench.api("STREAM.INFO.nope", "");
-    assert_eq!(bench.engine.accounts().api_counts(), (2, 1));
-    let told: Vec<&str> = bench.world.sent.iter().map(|(to, ..)| to.as_str()).collect();
-    assert!(told.contains(&"$JS.EVENT.ADVISORY.STREAM.CREATED.S"));
-    assert_eq!(told.iter().filter(|to| **to == "$JS.EVENT.ADVISORY.API").count(), 2);
-    assert_eq!(bench.api("INFO", "")["api"]["total"], 2);
-}
-
-#[test]
-fn requests_for_a_newer_api_are_refused() {
-    let mut bench = Bench::new();
-    let header = "NATS/1.0\r\nNats-Required-Api-Level: 6\r\n\r\n";
-    for (call, expected) in [
-        ("INFO", 10185),
-        ("STREAM.NAMES", 10185),
-        ("STREAM.LIST", 10185),
-        ("STREAM.CREATE.S", 10185),
-        ("STREAM.UPDATE.S", 10185),
-        ("STREAM.INFO.S", 10185),
-        ("STREAM.DELETE.S", 10185),
-        ("STREAM.PURGE.S", 10185),
-        ("STREAM.MSG.GET.S", 10185),
-        ("STREAM.MSG.DELETE.S", 10185),
-        ("STREAM.SNAPSHOT.S", 10185),
-        ("STREAM.RESTORE.S", 10185),
-        ("STREAM.PEER.REMOVE.S", 10010),
-        ("STREAM.LEADER.STEPDOWN.S", 10010),
-        ("STREAM.CANCEL_MOVE.S", 10010),
-        ("STREAM.PEER.EVACUATE.S", 10010),
-        ("CONSUMER.NAMES.S", 10185),
-        ("CONSUMER.LIST.S", 10185),
-        ("CONSUMER.CREATE.S", 10185),
-        ("CONSUMER.CREATE.S.c", 10185),
-        ("CONSUMER.CREATE.S.c.f", 10185),
-        ("CONSUMER.DURABLE.CREATE.S.c", 10185),
-        ("CONSUMER.INFO.S.c", 10185),
-        ("CONSUMER.DELETE.S.c", 10185),
-        ("CONSUMER.PAUSE.S.c", 10185),
-        ("CONSUMER.UNPIN.S.c", 10185),
-        ("CONSUMER.LEADER.STEPDOWN.S.c", 10010),
-        ("CONSUMER.PEER.REMOVE.S.c", 10010),
-        ("CONSUMER.PEER.EVACUATE.S.c", 10010),
-    ] {
-        let responses = bench.request_in("$G", &format!("$JS.API.{call}"), header, "");
-        let response: Value = serde_json::from_str(&responses[0]).expect("JSON");
-        assert_eq!(code(&response), expected, "{call}: {response}");
-    }
-}
-
-#[test]
 fn a_damaged_stream_is_told_of_and_left_alone() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
@@ -724,47 +531,4 @@ fn a_damaged_stream_is_told_of_and_left_alone() {
         bench.engine.check_health("$G", "nope", "").as_ref().map_err(|w| &w[0]),
         Err(Unhealthy { missing: true, .. })
     ));
-}
-
-#[test]
-fn random_requests_never_panic_and_create_nothing() {
-    let mut bench = Bench::new();
-    let subjects = [
-        "STREAM.CREATE.S",
-        "STREAM.UPDATE.S",
-        "STREAM.INFO.S",
-        "STREAM.PURGE.S",
-        "STREAM.MSG.GET.S",
-        "STREAM.MSG.DELETE.S",
-        "CONSUMER.CREATE.S.c",
-        "CONSUMER.PAUSE.S.c",
-        "CONSUMER.UNPIN.S.c",
-        "STREAM.SNAPSHOT.S",
-        "STREAM.RESTORE.S",
-    ];
-    let bodies = [
-        "",
-        "{",
-        "[]",
-        "null",
-        "\"x\"",
-        "{\"name\":{}}",
-        "{\"name\":\"S\",\"max_age\":-1}",
-        "{\"name\":\"S\",\"first_seq\":99999999999999999999999}",
-        "{\"name\":\"S\",\"x\":1}",
-        "{\"seq\":-1}",
-        "\u{0}\u{1}",
-        "{\"stream_name\":\"S\",\"config\":{\"backoff\":[1,\"x\"]}}",
-    ];
-    for subject in subjects {
-        for body in bodies {
-            // A restore needs no more than the name in its subject.
-            if (subject, body) == ("STREAM.RESTORE.S", "null") {
-                continue;
-            }
-            let response = bench.api(subject, body);
-            assert_ne!(code(&response), 0, "{subject} {body}");
-        }
-    }
-    assert_eq!(bench.engine.totals().streams, 0);
 }

@@ -26,12 +26,12 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// The earliest entry.
-    pub fn next(&self) -> Option<Timestamp> {
+    pub(super) fn next(&self) -> Option<Timestamp> {
         self.entries.first().map(|(at, _)| *at)
     }
 
     /// Arms an asset's deadline, if it has one.
-    pub fn arm(&mut self, asset: Asset, deadline: Option<Timestamp>) {
+    pub(super) fn arm(&mut self, asset: Asset, deadline: Option<Timestamp>) {
         let Some(deadline) = deadline else { return };
         match self.armed.get_mut(&asset) {
             Some(armed) if *armed <= deadline => return,
@@ -47,7 +47,7 @@ impl Schedule {
     }
 
     /// Takes an asset that is due, with its deadline.
-    pub fn take_due(&mut self, now: Timestamp) -> Option<(Timestamp, Asset)> {
+    pub(super) fn take_due(&mut self, now: Timestamp) -> Option<(Timestamp, Asset)> {
         let (at, asset) = *self.entries.first()?;
         if at > now {
             return None;
@@ -58,13 +58,13 @@ impl Schedule {
     }
 
     /// Follows a step of the wall clock: deadlines that may now be due sooner move earlier.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(self.armed.values_mut());
         self.entries = self.armed.iter().map(|(asset, at)| (*at, *asset)).collect();
     }
 
     /// Drops the deadline of a removed asset.
-    pub fn forget(&mut self, asset: Asset) {
+    pub(super) fn forget(&mut self, asset: Asset) {
         if let Some(at) = self.armed.remove(&asset) {
             self.entries.remove(&(at, asset));
         }

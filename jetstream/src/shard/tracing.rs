@@ -1,4 +1,6 @@
 //! Traced messages for streams. They wait for tasks like other messages, and their traces with them.
+//!
+//! Invariant: a trace is reported once, also if its stream goes first.
 
 use super::Incoming;
 use crate::stream::{Inbound, Stream, Traced};
@@ -49,7 +51,7 @@ pub(super) struct Tracer(Option<Box<Trace>>);
 
 impl Tracer {
     /// Hands a traced message to its stream.
-    pub fn publish(
+    pub(super) fn publish(
         &mut self,
         message: Inbound,
         trace: Box<Trace>,
@@ -62,7 +64,7 @@ impl Tracer {
     }
 
     /// Reports on that message, if the stream has handled it.
-    pub fn report(&mut self, stream: &mut Stream) {
+    pub(super) fn report(&mut self, stream: &mut Stream) {
         if let Some(traced) = stream.take_traced()
             && let Some(mut trace) = self.0.take()
         {

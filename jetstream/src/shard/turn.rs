@@ -1,4 +1,6 @@
 //! The calls of a shard's driver: each finds the owner of a message, timer, step or job.
+//!
+//! Invariant: work and timers that do not fit into a turn stay queued or due.
 
 use super::backup::restore::Restoring;
 use super::backup::snapshot::Snapshot;
@@ -339,5 +341,74 @@ impl Shard {
         }
         let transfers = self.snapshots.targets().chain(self.restores.targets());
         transfers.chain([Target::Api]).for_each(|target| out.unsubscribe_all(target));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::deletion::{MESSAGES, with_unsent_acknowledgements};
+    use crate::shard::tests::*;
+
+    #[test]
+    fn a_shard_that_stops_sends_the_remaining_acknowledgements() {
+        let mut bench = with_unsent_acknowledgements();
+        bench.engine.stop(bench.now, &mut bench.world);
+        assert_eq!(bench.sent_to("stored").len(), MESSAGES);
+    }
+
+    #[test]
+    fn timers_that_do_not_fit_into_a_turn_stay_due() {
+        let mut bench = Bench::new();
+        bench.create("s", "");
+        for name in ["a", "b", "c"] {
+            bench.consumer("s", name, r#","inactive_threshold":1000000000"#);
+        }
+        bench.now = bench.now.saturating_add(std::time::Duration::from_secs(5));
+        bench.world.is_turn_over = true;
+        bench.engine.tick(bench.now, &mut bench.world);
+        assert!(bench.engine.streams.consumer_count() >= 2);
+        bench.world.is_turn_over = false;
+        bench.after(0);
+        assert_eq!(bench.engine.streams.consumer_count(), 0);
+    }
+
+    #[test]
+    fn consumers_that_are_ready_wait_for_the_next_turn_when_this_one_is_over() {
+        let mut bench = Bench::new();
+        bench.create("S", r#","storage":"memory""#);
+        for name in ["a", "b", "c"] {
+            bench.world.listeners.push(format!("to.{name}"));
+            bench.consumer("S", name, &format!(r#","deliver_subject":"to.{name}""#));
+        }
+        bench.publish_in("$G", "S", "", "", "x");
+        let Bench { engine, world, now, .. } = &mut bench;
+        engine.commit(*now, world);
+        world.is_turn_over = true;
+        for served in 1..=3 {
+            engine.work(*now, world);
+            assert_eq!(world.sent.iter().filter(|(to, ..)| to.starts_with("to.")).count(), served);
+        }
+    }
+
+    /// Set back by an hour, the clock kept everything that runs from ending for that hour.
+    #[test]
+    fn what_runs_ends_in_time_when_the_clock_is_set() {
+        for seconds in [-3600, 3600] {
+            let mut bench = Bench::new();
+            bench.create("S", "");
+            bench.consumer("S", "C", "");
+            bench.world.listeners.push("r".to_owned());
+            let request = r#"{"expires":10000000000}"#;
+            bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.C", "r", "", request);
+            bench.settle();
+            let told = |bench: &Bench| bench.world.sent.iter().filter(|(to, ..)| to == "r").count();
+            let mut clock = WallClock::new(bench.now, Duration::ZERO);
+            bench.now = Timestamp::from_seconds(bench.now.seconds() + seconds);
+            bench.engine.clock_stepped(clock.look(bench.now, Duration::ZERO).expect("a step"));
+            bench.after(9);
+            assert_eq!(told(&bench), 0);
+            bench.after(2);
+            assert_eq!(told(&bench), 1, "it has expired");
+        }
     }
 }

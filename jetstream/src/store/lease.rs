@@ -61,7 +61,7 @@ impl StoreLease {
     }
 
     /// Works on the store; `None` when it was taken back.
-    pub fn with<T>(&self, work: impl FnOnce(&mut dyn Store) -> T) -> Option<T> {
+    pub(crate) fn with<T>(&self, work: impl FnOnce(&mut dyn Store) -> T) -> Option<T> {
         self.lock().as_mut().map(|store| work(&mut **store))
     }
 }

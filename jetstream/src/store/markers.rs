@@ -22,7 +22,7 @@ struct Proposal {
 
 /// Expired messages whose removal or marker has been proposed.
 #[derive(Clone, Debug, Default)]
-pub struct MarkerProposals {
+pub(crate) struct MarkerProposals {
     by_sequence: BTreeMap<u64, Proposal>,
     /// How many of them each subject has.
     by_subject: BTreeMap<Box<[u8]>, u64>,
@@ -30,13 +30,13 @@ pub struct MarkerProposals {
 
 impl MarkerProposals {
     /// No proposals.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Decides about an expired message on a subject that holds `held` messages. Returns `None` if it was proposed
     /// recently, else whether it is the subject's last and needs a marker.
-    pub fn propose(
+    pub(crate) fn propose(
         &mut self,
         sequence: u64,
         subject: &[u8],
@@ -64,12 +64,12 @@ impl MarkerProposals {
     }
 
     /// The wall clock was set.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.by_sequence.values_mut().map(|proposal| &mut proposal.at));
     }
 
     /// The message is gone.
-    pub fn remove(&mut self, sequence: u64, subject: &[u8]) {
+    pub(crate) fn remove(&mut self, sequence: u64, subject: &[u8]) {
         if self.by_sequence.remove(&sequence).is_none() {
             return;
         }
@@ -82,13 +82,8 @@ impl MarkerProposals {
     }
 
     /// Forgets every proposal.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self::default();
-    }
-
-    /// Whether there are none.
-    pub fn is_empty(&self) -> bool {
-        self.by_sequence.is_empty()
     }
 }
 
@@ -126,7 +121,7 @@ mod tests {
         assert_eq!(proposals.propose(1, b"a", 2, at(0)), Some(false));
         proposals.remove(1, b"a");
         proposals.remove(1, b"a");
-        assert!(proposals.is_empty());
+        assert!(proposals.by_sequence.is_empty() && proposals.by_subject.is_empty());
         assert_eq!(proposals.propose(2, b"a", 1, at(0)), Some(true));
         assert_eq!(proposals.propose(9, b"gone", 0, at(0)), Some(false));
     }

@@ -19,14 +19,14 @@ pub mod file;
 pub mod filter;
 pub(crate) mod lease;
 pub mod limits;
-pub mod markers;
+pub(crate) mod markers;
 pub mod memory;
 pub mod message;
-pub mod read_budget;
+pub(crate) mod read_budget;
 pub mod seqset;
 pub mod source_positions;
 pub mod timewheel;
-pub mod ttl;
+pub(crate) mod ttl;
 
 use crate::backup::Frozen;
 use crate::config::{StorageType, StreamConfig};

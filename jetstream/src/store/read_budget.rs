@@ -11,7 +11,7 @@ use std::cell::Cell;
 use sublist::stree::SubjectTree;
 
 /// What the quick reads of one turn may spend. The unit is the time that loading one byte of a block takes.
-pub const ALLOWANCE: u64 = 4 << 20;
+pub(crate) const ALLOWANCE: u64 = 4 << 20;
 /// What a short task may spend on a lookup: a few blocks.
 const BRIEF_ALLOWANCE: u64 = 32 << 20;
 /// The cost of looking at one subject of a tree, or one message in memory.
@@ -109,7 +109,7 @@ impl ReadMeter {
 /// Runs `read`, which must change nothing, and subtracts its cost from `allowance`. `None` if it would load a block,
 /// or needs more than the allowance.
 #[inline(always)]
-pub fn quickly<T>(
+pub(crate) fn quickly<T>(
     store: &mut dyn Store,
     allowance: &mut u64,
     read: impl FnOnce(&mut dyn Store) -> T,
@@ -118,7 +118,10 @@ pub fn quickly<T>(
 }
 
 /// Runs `read`, which must change nothing, in a short task. `None` if it needs more than a few blocks.
-pub fn briefly<T>(store: &mut dyn Store, read: impl FnOnce(&mut dyn Store) -> T) -> Option<T> {
+pub(crate) fn briefly<T>(
+    store: &mut dyn Store,
+    read: impl FnOnce(&mut dyn Store) -> T,
+) -> Option<T> {
     store.meter().0.set(Limit::Brief(BRIEF_ALLOWANCE));
     let found = read(store);
     (store.meter().0.take() != Limit::Exceeded).then_some(found)

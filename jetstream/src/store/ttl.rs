@@ -53,14 +53,14 @@ impl MessageTtl {
 }
 
 /// Whether a header block is that of a delete marker, ours or a key-value client's.
-pub fn is_delete_marker(header: &[u8]) -> bool {
+pub(crate) fn is_delete_marker(header: &[u8]) -> bool {
     headers::has_value(header, headers::MARKER_REASON)
         || headers::value(header, headers::KV_OPERATION) == Some(b"PURGE")
 }
 
 /// The header block of the marker left behind by a subject whose last message expired; the marker
 /// itself stays for `ttl_nanos`, in whole seconds.
-pub fn max_age_marker(ttl_nanos: i64) -> Vec<u8> {
+pub(crate) fn max_age_marker(ttl_nanos: i64) -> Vec<u8> {
     let ttl = duration::format(ttl_nanos - ttl_nanos % 1_000_000_000);
     let (reason, ttl_name, rollup) = (headers::MARKER_REASON, headers::TTL, headers::ROLLUP);
     format!("NATS/1.0\r\n{reason}: MaxAge\r\n{ttl_name}: {ttl}\r\n{rollup}: sub\r\n\r\n")

@@ -59,7 +59,7 @@ impl Stream {
         member: Member<'_>,
         now: Timestamp,
     ) -> Published {
-        if let Some(error) = self.write_error.clone() {
+        if let Some(error) = self.write_error().cloned() {
             return self.not_stored(&proposal.reply, member, error);
         }
         if let Place::At { sequence, .. } = place
@@ -316,10 +316,10 @@ impl Stream {
 
     /// Refuses a message after a transient store error, usually a full disk.
     fn lacks_room(&mut self, reply: &Bytes, size: u64, error: StoreError) -> Published {
-        if self.lacking.is_none() {
+        if self.failure.refusal().is_none() {
             self.report_failure(&error);
         }
-        self.lacking = Some((error.clone(), size));
+        self.failure.refused(error.clone(), size);
         self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
     }
 
@@ -353,9 +353,9 @@ impl Stream {
 
     /// Stops accepting messages, because the store's state is unknown after a failed write.
     pub(super) fn store_failed(&mut self, error: StoreError) -> Published {
-        if self.write_error.is_none() {
+        if self.write_error().is_none() {
             self.report_failure(&error);
-            self.write_error = Some(error.clone());
+            self.failure.set_error(Some(error.clone()));
             let response = self.ack.error(&ErrorKind::StreamStoreFailed.with(&error));
             self.outbox.fail(response);
         }

@@ -11,10 +11,6 @@ use crate::store::error::{StoreError, StoreResult};
 use crate::store::filter::SubjectFilter;
 use crate::store::{Lookup, Store};
 use crate::util::time::Timestamp;
-use std::time::Duration;
-
-/// The retry interval.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
 
 impl Stream {
     /// Refuses a message that would use the disk reserve of a clustered server.
@@ -38,25 +34,14 @@ impl Stream {
             let ReplicatedMessage { subject, header, payload, .. } = message;
             let size =
                 rules::stored_size(self.config.storage, subject.len(), header.len(), payload.len());
-            self.lacking = Some((error.clone(), size));
+            self.failure.refused(error.clone(), size);
         }
-    }
-
-    /// When to retry after a transient error, if there was one.
-    pub(super) fn full_disk_deadline(&self) -> Option<Timestamp> {
-        let is_passing = self.write_error.as_ref().is_some_and(StoreError::is_passing);
-        let lacks = is_passing || self.lacking.is_some();
-        lacks.then(|| self.try_again_at.unwrap_or(Timestamp::ZERO))
-    }
-
-    pub(super) fn try_again_later(&mut self, now: Timestamp) {
-        self.try_again_at = Some(now.saturating_add(TRY_AGAIN));
     }
 
     /// Flushes the store if that is quick. Otherwise a task should sync it, and [`Stream::synced`] gets the result.
     pub(crate) fn must_make_room(&mut self) -> bool {
         // After a failure only further removals are worth a task.
-        !self.store.try_flush() && (self.write_error.is_none() || !self.store.keeps_removals())
+        !self.store.try_flush() && (self.write_error().is_none() || !self.store.keeps_removals())
     }
 
     /// The slow part of a retry that is due, for a task. [`Stream::retried`] gets its result.
@@ -64,9 +49,10 @@ impl Stream {
         &mut self,
         now: Timestamp,
     ) -> Option<impl FnOnce(&mut dyn Store) -> bool + Send + use<>> {
-        self.full_disk_deadline().filter(|deadline| *deadline <= now)?;
-        self.try_again_later(now);
-        let (has_failed, size) = (self.write_error.is_some(), self.lacking.as_ref().map(|it| it.1));
+        self.failure.deadline().filter(|deadline| *deadline <= now)?;
+        self.failure.retry_later(now);
+        let (has_failed, size) =
+            (self.write_error().is_some(), self.failure.refusal().map(|it| it.1));
         Some(move |store: &mut dyn Store| {
             if has_failed && store.try_again().is_err() {
                 return false;
@@ -78,28 +64,27 @@ impl Stream {
 
     /// Completes a retry. The interval counts from its end, which leaves time for the other timers.
     pub(crate) fn retried(&mut self, has_recovered: bool, now: Timestamp) {
-        if has_recovered { self.resume(now) } else { self.try_again_later(now) }
+        if has_recovered { self.resume(now) } else { self.failure.retry_later(now) }
     }
 
     /// Resumes accepting messages if the store has recovered.
     pub(super) fn resume(&mut self, now: Timestamp) {
-        self.try_again_later(now);
-        if self.write_error.is_some() {
+        self.failure.retry_later(now);
+        if self.write_error().is_some() {
             if self.store.try_again().is_err() {
                 return;
             }
-            self.write_error = None;
+            self.failure.set_error(None);
             self.outbox.resume();
             if let Err(error) = self.record_last_message().and_then(|()| self.end_batch(now)) {
                 self.store_failed(error);
                 return;
             }
         }
-        if self.lacking.as_ref().is_some_and(|(_, size)| !self.store.has_room(*size)) {
+        if self.failure.refusal().is_some_and(|(_, size)| !self.store.has_room(*size)) {
             return;
         }
-        self.lacking = None;
-        self.try_again_at = None;
+        self.failure = Default::default();
         let (account, name) = (&self.context.account, &self.config.name);
         self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
         if self.leads() && (self.config.mirror.is_some() || !self.config.sources.is_empty()) {

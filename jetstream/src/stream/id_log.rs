@@ -103,17 +103,17 @@ impl IdLog {
     }
 
     /// The number of different ids.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.tables.iter().map(HashTable::len).sum()
     }
 
     /// The number of entries, including those of repeated and forgotten ids.
-    pub fn entries(&self) -> u64 {
+    pub(super) fn entries(&self) -> u64 {
         self.records.end - self.records.first
     }
 
     /// The latest entry of an id.
-    pub fn latest(&self, id: &[u8]) -> Option<Entry> {
+    pub(super) fn latest(&self, id: &[u8]) -> Option<Entry> {
         let hash = self.hasher.hash_one(id);
         let found = self.tables.get(self.table_of(hash))?.find(hash, |indexed| {
             indexed.hash == hash && self.records.get(indexed.position).is_some_and(|r| *r.id == *id)
@@ -122,7 +122,7 @@ impl IdLog {
     }
 
     /// Adds an entry, unless it is the latest one of its id already, as when a replica replays its log.
-    pub fn push(&mut self, id: &[u8], entry: Entry) {
+    pub(super) fn push(&mut self, id: &[u8], entry: Entry) {
         self.make_room();
         let hash = self.hasher.hash_one(id);
         let (at, records) = (self.table_of(hash), &mut self.records);
@@ -164,12 +164,12 @@ impl IdLog {
     }
 
     /// The oldest entry. Its id may have a later one, or be forgotten.
-    pub fn oldest(&self) -> Option<Entry> {
+    pub(super) fn oldest(&self) -> Option<Entry> {
         Some(self.records.get(self.records.first)?.entry)
     }
 
     /// Removes the oldest entry.
-    pub fn pop_oldest(&mut self) {
+    pub(super) fn pop_oldest(&mut self) {
         work_counter::count(1);
         if self.records.first + 1 >= self.records.end {
             // A burst of ids should not hold memory for good.
@@ -193,7 +193,7 @@ impl IdLog {
     }
 
     /// Forgets the ids whose latest entries are behind `last`.
-    pub fn forget_above(&mut self, last: StreamSequence) {
+    pub(super) fn forget_above(&mut self, last: StreamSequence) {
         let pages = (self.records.first / PAGE..).zip(&self.records.pages);
         let pages: Vec<u64> =
             pages.filter(|(_, page)| page.highest > last).map(|(n, _)| n).collect();
@@ -206,7 +206,7 @@ impl IdLog {
     }
 
     /// The times of all entries.
-    pub fn times_mut(&mut self) -> impl Iterator<Item = &mut Timestamp> {
+    pub(super) fn times_mut(&mut self) -> impl Iterator<Item = &mut Timestamp> {
         self.records
             .pages
             .iter_mut()

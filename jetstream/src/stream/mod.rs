@@ -44,6 +44,7 @@ mod steps;
 mod tests;
 mod tracing;
 mod update;
+mod write_failure;
 
 pub use advisory::Action;
 pub use apply::Place;
@@ -88,6 +89,7 @@ use std::sync::Arc;
 use steps::LastOf;
 use sublist::transform::SubjectTransform;
 use tracing::Tracing;
+use write_failure::WriteFailure;
 
 /// A stream on one server. The module doc gives the order of calls.
 pub struct Stream {
@@ -130,14 +132,7 @@ pub struct Stream {
     tracing: Option<Box<Tracing>>,
     /// The lookup of a wildcard subject's last sequence, for the message being checked.
     last_of: Option<LastOf>,
-    /// Set by the first failed write. Nothing is stored afterwards, unless the error was transient (a full disk)
-    /// and clears.
-    write_error: Option<StoreError>,
-    /// The transient error with which the store last refused a message, and that message's size. Smaller ones may
-    /// still fit.
-    lacking: Option<(StoreError, u64)>,
-    /// When to check whether a transient error has cleared; at once if unset.
-    try_again_at: Option<Timestamp>,
+    failure: WriteFailure,
     /// Set if the stream has replicas on other servers.
     replica: Option<Box<Replica>>,
 }
@@ -188,9 +183,7 @@ impl Stream {
             loading: steps::Loading::No,
             tracing: None,
             last_of: None,
-            write_error: None,
-            lacking: None,
-            try_again_at: None,
+            failure: WriteFailure::default(),
             replica: None,
             config,
             context,
@@ -344,7 +337,7 @@ impl Stream {
             self.atomic.next_deadline(),
             self.fast.next_deadline(),
             self.sourcing.next_deadline(),
-            self.full_disk_deadline(),
+            self.failure.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -375,7 +368,7 @@ impl Stream {
     /// Runs the timers that are due, except the store's.
     pub(crate) fn tick_own(&mut self, now: Timestamp) {
         let due = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline <= now);
-        if due(self.full_disk_deadline()) {
+        if due(self.failure.deadline()) {
             self.resume(now);
         }
         if due(self.dedupe.next_deadline()) {
@@ -396,7 +389,7 @@ impl Stream {
         self.atomic.clock_stepped(step);
         self.fast.clock_stepped(step);
         self.sourcing.clock_stepped(step);
-        step.shift(&mut self.try_again_at);
+        self.failure.clock_stepped(step);
     }
 
     /// The configuration in force.
@@ -528,22 +521,14 @@ impl Stream {
         self.removed_bytes
     }
 
-    /// The binary state for replication.
-    ///
-    /// # Errors
-    /// Any store error.
-    pub fn encoded_state(&mut self, failed: u64) -> StoreResult<Vec<u8>> {
-        self.store.encoded_state(failed)
-    }
-
     /// Why nothing is stored any more, if a write failed.
     pub fn write_error(&self) -> Option<&StoreError> {
-        self.write_error.as_ref()
+        self.failure.error()
     }
 
     /// Why messages are not stored at the moment, or not all.
     pub fn trouble(&self) -> Option<&StoreError> {
-        self.write_error().or(self.lacking.as_ref().map(|(error, _)| error))
+        self.write_error().or(self.failure.refusal().map(|(error, _)| error))
     }
 
     /// Takes the background jobs that delete the staging stores of batches.
@@ -605,7 +590,7 @@ impl Stream {
     pub fn check_invariants(&self) {
         let state = self.store.fast_state();
         assert!(
-            self.write_error.is_some() || self.last_sequence == state.last_seq,
+            self.write_error().is_some() || self.last_sequence == state.last_seq,
             "last sequence {} but the store's is {}",
             self.last_sequence,
             state.last_seq
@@ -613,7 +598,7 @@ impl Stream {
         self.sourcing.check_invariants();
         self.check_overlay();
         // The store's check visits every message, and this one runs after every entry of a shard.
-        if state.messages <= 16 && self.write_error.is_none() {
+        if state.messages <= 16 && self.write_error().is_none() {
             self.store.check_invariants();
         }
     }

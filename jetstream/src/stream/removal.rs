@@ -155,7 +155,7 @@ impl Stream {
         now: Timestamp,
     ) -> Result<u64, ApiError> {
         let purged = self.store_purged(request, purged);
-        if purged.is_ok() && self.full_disk_deadline().is_some() {
+        if purged.is_ok() && self.failure.deadline().is_some() {
             self.resume(now);
         }
         self.settle(now);
@@ -233,7 +233,7 @@ impl Stream {
 
     /// Whether a deferred purge is waiting, and can run. A replica keeps it while it has a write error.
     pub fn has_rollup(&self) -> bool {
-        !self.rollups.is_empty() && (self.write_error.is_none() || self.replica.is_none())
+        !self.rollups.is_empty() && (self.write_error().is_none() || self.replica.is_none())
     }
 
     /// Takes the next deferred purge. The caller runs it and calls [`rolled_up`](Stream::rolled_up).
@@ -247,7 +247,7 @@ impl Stream {
             if self.replica.is_some() {
                 // If it were skipped, this replica would keep messages that the others have purged.
                 self.rollups.push_front(request);
-                self.try_again_later(now);
+                self.failure.retry_later(now);
             }
             self.store_failed(error);
         }

@@ -175,7 +175,7 @@ impl Stream {
             || has_limit
             || config.max_msgs_per_subject > 0
             || self.context.is_encrypted
-            || self.lacking.is_some())
+            || self.failure.refusal().is_some())
         {
             return None;
         }

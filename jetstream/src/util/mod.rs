@@ -3,7 +3,7 @@
 pub mod clock;
 pub mod cpu_yield;
 pub mod meter;
-pub mod parallel;
+pub(crate) mod parallel;
 pub mod random;
 pub mod time;
 pub mod varint;

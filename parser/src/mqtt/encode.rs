@@ -69,15 +69,6 @@ pub fn disconnect(out: &mut Vec<u8>, reason: u8, properties: &[Property<'_>]) {
     });
 }
 
-/// Appends an AUTH packet.
-pub fn auth(out: &mut Vec<u8>, reason: u8, properties: &[Property<'_>]) {
-    out.push(packet_type::AUTH);
-    with_length(out, |out| {
-        out.push(reason);
-        put_properties(out, properties);
-    });
-}
-
 /// Everything of a PUBLISH packet before its payload.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishHead<'a> {

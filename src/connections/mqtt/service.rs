@@ -161,11 +161,6 @@ impl MqttService {
         let _ = self.address.set(address);
     }
 
-    /// Where the port listens, once it does.
-    pub fn address(&self) -> Option<SocketAddr> {
-        self.address.get().copied()
-    }
-
     /// The TLS configuration for new handshakes, if the port uses TLS.
     pub fn tls(&self) -> Option<Arc<ServerTls>> {
         self.tls.read().clone()

@@ -114,11 +114,6 @@ impl Client {
         self.id
     }
 
-    /// Its kind.
-    pub fn kind(&self) -> Kind {
-        self.kind
-    }
-
     /// The account it is in.
     pub fn account(&self) -> &Arc<Account> {
         &self.account

@@ -15,7 +15,6 @@ use crate::core::peers::token::UserToken;
 use crate::core::server::Notice;
 use crate::core::server::ServerCore;
 use crate::core::subscription::{Destination, Subscription};
-use ::sublist::Subscription as _;
 use eventloop::{Egress, Token};
 use hashbrown::HashTable;
 use parking_lot::Mutex;
@@ -730,11 +729,5 @@ impl ClientShared {
                 String::from_utf8_lossy(sub.sid())
             ));
         }
-    }
-
-    /// Whether the subscription is the one this client has under that id, for tests and checks.
-    pub fn holds(&self, sub: &Arc<Subscription>) -> bool {
-        self.subscription(sub.sid()).is_some_and(|s| Arc::ptr_eq(&s, sub))
-            && !sub.subject().is_empty()
     }
 }

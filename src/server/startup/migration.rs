@@ -1,6 +1,6 @@
-//! `--migrate`: what an operator should know before this server replaces a Go server, and before going back
-//! (docs/replacing.md). It reads the configuration and the store directory, and changes neither. `--recover`
-//! prepares the directory for a Go server after a power loss.
+//! `--migrate`: what an operator should know before this server replaces a Go server, and before
+//! going back (docs/replacing.md). It reads the configuration and the store directory, and changes
+//! neither. `--recover` prepares the directory for a Go server after a power loss.
 
 use super::{check, has_plaintext_password};
 use crate::base::config::cli::{Exit, Startup};
@@ -15,6 +15,7 @@ use crate::base::process::limits;
 use crate::base::tls::{ServerTls, certificates, server::expiry};
 use crate::connections::links::tls::NO_STAPLE_WHEN_DIALING;
 use crate::services::jetstream::recovery::recover_store;
+use crate::services::jetstream::settings;
 use crate::services::jetstream::survey::{Asset, Config, Survey};
 use jetstream::api::level;
 use jetstream::consumer::config::extensions::{DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT};
@@ -87,8 +88,8 @@ impl Notes {
     }
 }
 
-/// Makes the checks of `-t`, and prints a line for each note. The status is 1 if `-t` fails or a note is a
-/// problem.
+/// Makes the checks of `-t`, and prints a line for each note. The status is 1 if `-t` fails or a
+/// note is a problem.
 pub fn check_migration(startup: Startup) -> Exit {
     let mut options = startup.options.clone();
     let mut notes = Notes { places: startup.report.places.clone(), lines: Vec::new() };
@@ -214,7 +215,7 @@ fn jetstream(options: &Options, notes: &mut Notes) {
         let text = "a publish is acknowledged after it is synced, so a client that sends one at a time waits \
                     for the disk; `sync_interval: \"2m\"` acknowledges before, as a Go server does";
         notes.add(Kind::Differs, SYNC_KEYS, text);
-    } else if is_clustered(options) && !o.sync_always {
+    } else if is_clustered(options) && settings::commit(o).interval().is_some() {
         let text = "replicated messages are acknowledged before they are synced, as by a Go server; a \
                     replica that is killed with unsynced ones votes in full only when it has caught up";
         notes.add(Kind::Differs, SYNC_KEYS, text);

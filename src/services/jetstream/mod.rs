@@ -193,11 +193,6 @@ impl Handle {
         self.meta.lock().clone()
     }
 
-    /// Why it takes nothing any more, if that is so.
-    pub fn failed(&self) -> Option<String> {
-        self.failed.lock().clone()
-    }
-
     /// Whether it works.
     pub fn is_enabled(&self) -> bool {
         !self.disabled.load(Ordering::Relaxed)

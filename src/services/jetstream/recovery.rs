@@ -26,7 +26,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
         keys: settings::keys(&options.jetstream),
         secrets: Arc::new(|| Box::new(SystemRandom)),
     };
-    let lines = cluster::shard::recover_store(&logs).map_err(|error| failed(&error))?;
+    let lines = cluster::recover_store(&logs).map_err(|error| failed(&error))?;
     report.extend(lines.into_iter().map(|(_, text)| text));
     let damaged = logs.verify(now(), report).map_err(|error| failed(&error))?;
     if !damaged.is_empty() {

@@ -402,7 +402,7 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
 }
 
 /// Whoever asks for an interval gets the reference's way of waiting for no sync. An interval of zero allows no loss.
-fn commit(o: &JetStreamOptions) -> Commit {
+pub(crate) fn commit(o: &JetStreamOptions) -> Commit {
     let is_lazy = o.sync_set && !o.sync_always && !o.sync_interval.is_zero();
     if is_lazy { Commit::Lazy(o.sync_interval) } else { Commit::Durable }
 }

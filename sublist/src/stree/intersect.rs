@@ -40,15 +40,6 @@ pub fn intersect_gsl<V, T: Ord>(
     tree.walk_until(Interested { list }, visit)
 }
 
-/// As [`intersect_gsl`], with mutable values.
-pub fn intersect_gsl_mut<V, T: Ord>(
-    tree: &mut SubjectTree<V>,
-    list: &GenericSublist<T>,
-    visit: impl FnMut(&[u8], &mut V) -> bool,
-) -> bool {
-    tree.walk_until_mut(Interested { list }, visit)
-}
-
 /// A filter that accepts the subjects a list has interest in. It follows the list token by token, so the walk
 /// abandons a subtree at the first byte that rules out interest.
 struct Interested<'a, T> {
@@ -251,19 +242,6 @@ mod tests {
             false
         }));
         assert_eq!(visited, 1);
-    }
-
-    #[test]
-    fn intersection_can_change_values() {
-        let mut tree = tree_of(&SUBJECTS.map(|subject| (subject, 0)));
-        intersect_gsl_mut(&mut tree, &list_of(&["one.>", "one.*.six"]), |_, value| {
-            *value += 1;
-            true
-        });
-        assert_eq!(
-            SUBJECTS.map(|s| tree.find(s.as_bytes()).copied()).iter().flatten().sum::<i32>(),
-            4
-        );
     }
 
     use proptest::prelude::*;

@@ -23,7 +23,7 @@ mod walk;
 
 use smallvec::SmallVec;
 
-pub use intersect::{intersect_gsl, intersect_gsl_mut, lazy_intersect};
+pub use intersect::{intersect_gsl, lazy_intersect};
 
 use arena::{Arena, BlockRef};
 use leaves::{LeafId, Leaves};
@@ -170,14 +170,6 @@ impl<V> SubjectTree<V> {
         });
     }
 
-    /// As [`match_filter`](Self::match_filter), with mutable values.
-    pub fn match_filter_mut(&mut self, filter: &[u8], mut visit: impl FnMut(&[u8], &mut V)) {
-        self.match_until_mut(filter, |subject, value| {
-            visit(subject, value);
-            true
-        });
-    }
-
     /// As [`match_filter`](Self::match_filter), but stops and returns false as soon as `visit` returns false.
     pub fn match_until(&self, filter: &[u8], visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         filter.is_empty() || self.walk_until(Pattern::new(filter), visit)
@@ -206,11 +198,6 @@ impl<V> SubjectTree<V> {
     pub fn iter_unordered(&self, visit: impl FnMut(&[u8], &V) -> bool) -> bool {
         // Links are kept sorted, so the order costs nothing.
         self.iter_ordered(visit)
-    }
-
-    /// As [`iter_unordered`](Self::iter_unordered), with mutable values.
-    pub fn iter_unordered_mut(&mut self, visit: impl FnMut(&[u8], &mut V) -> bool) -> bool {
-        self.iter_ordered_mut(visit)
     }
 
     /// The values without their subjects, in unspecified order. Cheaper than a walk.

@@ -354,8 +354,11 @@ fn iteration_is_in_bytewise_order_and_stops_when_told_to() {
 #[test]
 fn values_can_be_changed_while_walking() {
     let mut tree = tree_of(SEVEN);
-    tree.match_filter_mut(b"foo.bar.*", |_, value| *value += 100);
-    tree.iter_unordered_mut(|subject, value| {
+    tree.match_until_mut(b"foo.bar.*", |_, value| {
+        *value += 100;
+        true
+    });
+    tree.iter_ordered_mut(|subject, value| {
         *value += 1000;
         subject != b"foo.bar.B"
     });

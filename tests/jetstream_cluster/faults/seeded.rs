@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 /// One more than the replicas of a stream, so that they can move.
 const SERVERS: usize = 4;
-/// A longer run goes on with a new cluster and the next seed. Logs are compacted twice in this time.
+/// A longer run goes on with a new cluster and the next seed. Logs are compacted twice in this
+/// time.
 const MAX_ROUND_SECONDS: u64 = 300;
 /// On a busy machine, the first fault can take all the time of a short run.
 const MIN_FAULTS: usize = 2;

@@ -224,8 +224,8 @@ impl Client {
         self.send(&subject, &inbox, &[], body.to_string().as_bytes());
     }
 
-    /// One attempt of an API call (`STREAM.INFO.S`). `null` is an empty body. Silence, "no responders" and
-    /// "temporarily unavailable" are errors; other API errors are responses.
+    /// One attempt of an API call (`STREAM.INFO.S`). `null` is an empty body. Silence, "no
+    /// responders" and "temporarily unavailable" are errors; other API errors are responses.
     pub fn try_api(&mut self, call: &str, body: &Value) -> Result<Value, String> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let reply = self.try_request(&self.api_subject(call), &[], body.as_bytes(), API_ATTEMPT);
@@ -300,8 +300,8 @@ impl Client {
         self.api_ok(&format!("CONSUMER.CREATE.{stream}.{name}"), body)
     }
 
-    /// Publishes until the stream acknowledges; returns the sequence. A message id keeps repetitions from
-    /// storing it twice.
+    /// Publishes until the stream acknowledges; returns the sequence. A message id keeps
+    /// repetitions from storing it twice.
     #[track_caller]
     pub fn publish(&mut self, subject: &str, payload: &str) -> u64 {
         let id = format!("{}{}", self.inbox, self.requests);

@@ -40,7 +40,8 @@ impl Disk {
         run(Command::new("sync").arg("--file-system").arg(&self.directory));
     }
 
-    /// Shuts the file system down without writing its journal or its dirty pages (`EXT4_IOC_SHUTDOWN`).
+    /// Shuts the file system down without writing its journal or its dirty pages
+    /// (`EXT4_IOC_SHUTDOWN`).
     pub fn cut_power(&self) {
         run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.directory));
     }

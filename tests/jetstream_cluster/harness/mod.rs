@@ -9,13 +9,15 @@
 //! cluster.restart(leader);
 //! ```
 //!
-//! Servers are numbered from 0 and named `S0`, `S1`, … Each keeps its ports and its store directory over restarts.
-//! The accounts are `A` (the default, with JetStream) and `SYS`. A test that fails prints the logs of all servers.
+//! Servers are numbered from 0 and named `S0`, `S1`, … Each keeps its ports and its store directory
+//! over restarts. The accounts are `A` (the default, with JetStream) and `SYS`. A test that fails
+//! prints the logs of all servers.
 //!
-//! To run a test on a mixed cluster, name another server binary in `NATS_PEER_BIN` and the numbers of the servers
-//! that use it in `NATS_PEERS` (`1,2`). Those servers take turns if there are several binaries (`/a/server:/b/server`).
-//! `NATS_TEST_CONFIG` is added to every configuration (`debug: true`).
-//! A failure prints the last 200 lines of each log, or all with `NATS_WHOLE_LOGS=1`.
+//! To run a test on a mixed cluster, name another server binary in `NATS_PEER_BIN` and the numbers
+//! of the servers that use it in `NATS_PEERS` (`1,2`). Those servers take turns if there are
+//! several binaries (`/a/server:/b/server`). `NATS_TEST_CONFIG` is added to every configuration
+//! (`debug: true`). A failure prints the last 200 lines of each log, or all with
+//! `NATS_WHOLE_LOGS=1`.
 #![allow(dead_code)] // Several test binaries use their part of it.
 
 mod cases;

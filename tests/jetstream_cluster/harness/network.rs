@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 /// An ephemeral port that stays reserved while its server is down.
 ///
-/// The socket is bound and does not listen: the kernel gives the port to nobody else, a server that sets
-/// `SO_REUSEADDR` can listen on it, and connections are refused while none does.
+/// The socket is bound and does not listen: the kernel gives the port to nobody else, a server that
+/// sets `SO_REUSEADDR` can listen on it, and connections are refused while none does.
 pub struct Port {
     _reservation: Socket,
     pub address: SocketAddr,

@@ -1,11 +1,12 @@
 //! Clients that keep working while servers come and go, and a check of everything they were told.
 //!
-//! Two producers publish with message ids, one consumer acknowledges, and two clients increment a key with
-//! compare-and-set. After a request without a reply a client connects to the next server.
+//! Two producers publish with message ids, one consumer acknowledges, and two clients increment a
+//! key with compare-and-set. After a request without a reply a client connects to the next server.
 //!
-//! [`Workload::with_all_retentions`] adds an interest stream and a work queue. Their consumer `worker` takes messages
-//! as they come. Their consumer `late` takes those of the second producer only at the end, so that the streams hold
-//! unacknowledged messages between removed ones all the time.
+//! [`Workload::with_all_retentions`] adds an interest stream and a work queue. Their consumer
+//! `worker` takes messages as they come. Their consumer `late` takes those of the second producer
+//! only at the end, so that the streams hold unacknowledged messages between removed ones all the
+//! time.
 //!
 //! [`Workload::with_all_features`] adds the clients of [`features`], and compares all [`replicas`].
 
@@ -23,7 +24,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// Between two operations of a client, with one queue. It bounds the load, and what has to be read back.
+/// Between two operations of a client, with one queue. It bounds the load, and what has to be read
+/// back.
 const PACE: Duration = Duration::from_millis(20);
 const COUNTER: &str = "KV_COUNTER";
 const KEY: &str = "$KV.COUNTER.n";
@@ -133,7 +135,8 @@ impl Workload {
                     "deliver_policy": if *retention == "interest" { "new" } else { "all" },
                     "ack_policy": "explicit", "ack_wait": 3_000_000_000_u64 });
                 client.create_consumer(stream, config);
-                // A Go replica drops the messages of an interest stream until it has heard of the consumer.
+                // A Go replica drops the messages of an interest stream until it has heard of the
+                // consumer.
                 cluster.settled_peers(&format!("{stream}.{name}"), replicas);
             }
             steps.extend(PRODUCERS.map(|name| producer(stream, name)));
@@ -210,7 +213,8 @@ impl Workload {
         });
     }
 
-    /// Waits for progress, and then until all replicas are current, as an operator does before the next server.
+    /// Waits for progress, and then until all replicas are current, as an operator does before the
+    /// next server.
     #[track_caller]
     pub fn wait_until_current(&self, cluster: &Cluster) {
         self.wait_for_progress();
@@ -278,7 +282,8 @@ impl Workload {
         }
     }
 
-    /// Every consumer has got each message for it that was acknowledged or is stored, under one sequence.
+    /// Every consumer has got each message for it that was acknowledged or is stored, under one
+    /// sequence.
     fn check_delivered(&self, commands: &BTreeMap<u64, String>) {
         let mut history = self.shared.history();
         for Queue { stream, consumers, .. } in self.queues {
@@ -302,8 +307,8 @@ impl Workload {
         }
     }
 
-    /// Each server reports its own replicas in `/jsz`. When all consumers are done, only streams with limits
-    /// retention have messages.
+    /// Each server reports its own replicas in `/jsz`. When all consumers are done, only streams
+    /// with limits retention have messages.
     fn wait_until_replicas_are_equal(&self, cluster: &Cluster, is_consumed: bool) {
         let state_on = |n: usize, name: &str| {
             let jsz = cluster[n].monitor("/jsz?acc=A&streams=1");
@@ -436,7 +441,8 @@ pub fn payloads(client: &mut Client, stream: &str) -> BTreeMap<u64, String> {
         Some((sequence, payload(&found)?))
     };
     let mut all: BTreeMap<_, _> = (1..=last).filter_map(&mut get).collect();
-    // A Go follower that knows no leader answers for the info too, and can be behind. Only leaders return messages.
+    // A Go follower that knows no leader answers for the info too, and can be behind. Only leaders
+    // return messages.
     all.extend((last + 1..).map_while(get));
     if all.keys().any(|sequence| *sequence > last) {
         eprintln!("the info of {stream} was behind: {}", info["cluster"]);

@@ -27,7 +27,7 @@ const BETWEEN_LOOKS: Duration = Duration::from_secs(8);
 
 /// What is dialed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Goal {
+pub(super) enum Goal {
     /// The target of that number.
     Target(u64),
     /// One more connection to the server with that id, in its pool or for an account.

@@ -82,7 +82,7 @@ pub(super) fn check(index: Index) -> StoreResult<()> {
 
 impl Entries {
     /// Opens the store of a group, or makes one.
-    pub fn open(
+    pub(super) fn open(
         location: &Arc<LogLocation>,
         metadata: Metadata,
         now: Timestamp,
@@ -124,7 +124,7 @@ impl Entries {
     }
 
     /// The state of the store, unless it is closed.
-    pub fn state(&mut self) -> Option<StreamState> {
+    pub(super) fn state(&mut self) -> Option<StreamState> {
         self.store.as_mut().map(|store| store.as_store().fast_state())
     }
 
@@ -137,18 +137,18 @@ impl Entries {
     }
 
     /// Adds a warning about this log.
-    pub fn warn(&mut self, text: &str) {
+    pub(super) fn warn(&mut self, text: &str) {
         self.warnings.push(format!("RAFT [{}] {text}", self.location.group));
     }
 
     /// Takes the warnings collected since the last call.
-    pub fn take_warnings(&mut self) -> Vec<String> {
+    pub(super) fn take_warnings(&mut self) -> Vec<String> {
         std::mem::take(&mut self.warnings)
     }
 
     /// Looks for the entries that follow the snapshot `start`, up to the first that is damaged,
     /// missing or of another history. Changes nothing: [`Entries::cut`] does.
-    pub fn find(&mut self, start: Position, now: Timestamp) -> StoreResult<FoundEntries> {
+    pub(super) fn find(&mut self, start: Position, now: Timestamp) -> StoreResult<FoundEntries> {
         let mut log = LogSummary::new(start);
         let (first, last) = self.bounds(now)?;
         let is_headless = first <= last && first > start.index.next();
@@ -175,7 +175,7 @@ impl Entries {
     }
 
     /// Removes everything that is not part of the log that was found.
-    pub fn cut(&mut self, found: &FoundEntries, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn cut(&mut self, found: &FoundEntries, now: Timestamp) -> StoreResult<()> {
         let (end, last) = (found.log.last().index, self.bounds(now)?.1);
         if !found.follows {
             return self.begin_after(end, now);
@@ -190,7 +190,7 @@ impl Entries {
     }
 
     /// Reads an entry; `None` if it is not there, or damaged.
-    pub fn read(&mut self, index: Index, now: Timestamp) -> Option<Record> {
+    pub(super) fn read(&mut self, index: Index, now: Timestamp) -> Option<Record> {
         let message = self.call(now, |store| store.load(sequence(index))).ok()?;
         // The lengths of subject and header are not covered by the record's checksum.
         let is_entry = message.sequence() == sequence(index)
@@ -205,7 +205,7 @@ impl Entries {
     }
 
     /// Appends an entry.
-    pub fn append(&mut self, record: &Record, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn append(&mut self, record: &Record, now: Timestamp) -> StoreResult<()> {
         let index = record.entry.previous.index.next();
         check(index)?;
         let bytes = record.bytes().map_err(|error| StoreError::Other(error.to_string()))?;
@@ -216,7 +216,7 @@ impl Entries {
     }
 
     /// Removes every entry above `last`.
-    pub fn truncate(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn truncate(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
         let (first, end) = self.bounds(now)?;
         if last >= end {
             return Ok(());
@@ -228,7 +228,7 @@ impl Entries {
     }
 
     /// Removes everything; the next entry is the one after `last`.
-    pub fn begin_after(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn begin_after(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
         check(last)?;
         if self.bounds(now)?.1 > last {
             self.call(now, |store| store.truncate(StreamSequence::ZERO, now))?;
@@ -241,7 +241,7 @@ impl Entries {
 
     /// Drops entries up to `last`, which a snapshot covers. A file store removes only whole blocks, to keep entries
     /// for lagging members, unless the snapshot covers the whole log and it exceeds `MAX_STALE`.
-    pub fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn compact(&mut self, last: Index, now: Timestamp) -> StoreResult<()> {
         let end = self.bounds(now)?.1;
         let behind = sequence(last.next());
         let upto = match self.store(now)? {
@@ -262,7 +262,7 @@ impl Entries {
     }
 
     /// The job that does the waiting of the next [`Entries::sync`], if there is any.
-    pub fn start_sync(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+    pub(super) fn start_sync(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.store.is_none() {
             return Ok(None);
         }
@@ -270,7 +270,7 @@ impl Entries {
     }
 
     /// Gives everything to the operating system. Entries that a snapshot has replaced by then never reach the disk.
-    pub fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
         self.call(now, |store| store.flush())?;
         match self.store(now)? {
             Stored::File(store) => store.unlink_compacted(),
@@ -279,7 +279,7 @@ impl Entries {
     }
 
     /// Makes everything durable.
-    pub fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn sync(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.store.is_none() {
             return Ok(());
         }
@@ -287,19 +287,19 @@ impl Entries {
     }
 
     /// Releases open files and cached durable data until the next use.
-    pub fn rest(&mut self) {
+    pub(super) fn rest(&mut self) {
         if let Some(Stored::File(store)) = &mut self.store {
             store.rest_until_used();
         }
     }
 
     /// Whether [`Entries::close`] has nothing left to do.
-    pub fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         !matches!(self.store, Some(Stored::File(_)))
     }
 
     /// Closes the store to free its memory. The next use reopens it.
-    pub fn close(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn close(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.is_closed() {
             return Ok(());
         }

@@ -48,7 +48,7 @@ impl PendingSync {
     const SKIPPED: PendingSync = PendingSync { is_skipped: true, entries: None, votes: None };
 
     /// The entries come first: their first job makes the group's directory durable.
-    pub fn jobs(&self) -> impl Iterator<Item = &DiskJob> {
+    pub(super) fn jobs(&self) -> impl Iterator<Item = &DiskJob> {
         self.entries.as_deref().into_iter().chain(&self.votes)
     }
 }
@@ -68,7 +68,10 @@ pub(super) enum Rest {
 
 impl GroupFiles {
     /// Opens a group's directory, or makes it. What is damaged is cut off, and the damage noted.
-    pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<(GroupFiles, Recovered)> {
+    pub(super) fn open(
+        options: LogOptions,
+        now: Timestamp,
+    ) -> StoreResult<(GroupFiles, Recovered)> {
         let (location, is_kept) =
             (LogLocation::new(&options), options.storage == StorageType::File);
         let LogOptions { metadata, bootstrap, was_member, .. } = options;
@@ -130,7 +133,7 @@ impl GroupFiles {
     }
 
     /// Records in the directory of a closed group that it may lack entries and votes.
-    pub fn mark_damaged(options: LogOptions) -> StoreResult<()> {
+    pub(super) fn mark_damaged(options: LogOptions) -> StoreResult<()> {
         let location = LogLocation::new(&options);
         let mut votes = VoteFiles::open(&location)?;
         let damage = Damage { mark: MarkFile::open(&location).marked(), votes_lost: true };
@@ -141,7 +144,7 @@ impl GroupFiles {
     /// Takes writes off the front of `writes` and performs them, up to one that must wait until those
     /// before it are durable. Run the returned jobs, then call [`GroupFiles::end_sync`].
     /// Entries that are `lazy` get no sync, once it is durable that the log has such entries.
-    pub fn write(
+    pub(super) fn write(
         &mut self,
         writes: &mut VecDeque<LogWrite>,
         lazy: bool,
@@ -228,7 +231,7 @@ impl GroupFiles {
     }
 
     /// Makes everything durable, with what the jobs have left to do.
-    pub fn end_sync(&mut self, sync: PendingSync, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn end_sync(&mut self, sync: PendingSync, now: Timestamp) -> StoreResult<()> {
         if sync.is_skipped {
             return Ok(());
         }
@@ -244,17 +247,17 @@ impl GroupFiles {
 
     /// A time between half of `longest` and `longest` that differs from group to group, so that
     /// groups that were used together do not ask for the disk together.
-    pub fn staggered(&self, longest: Duration) -> Duration {
+    pub(super) fn staggered(&self, longest: Duration) -> Duration {
         longest / 2 + longest / 2 / 256 * u32::from(self.location.seed() as u8)
     }
 
     /// Whether the next entry has to open the store again, which reads a dozen files.
-    pub fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.location.storage == StorageType::File && self.entries.is_closed()
     }
 
     /// What [`GroupFiles::settle`] has to do, and how soon.
-    pub fn rest(&self) -> Rest {
+    pub(super) fn rest(&self) -> Rest {
         match () {
             () if self.promised.has_unsynced => Rest::Unsynced,
             () if self.mark.marked() != self.end => Rest::Unsettled,
@@ -264,7 +267,7 @@ impl GroupFiles {
     }
 
     /// Makes everything durable and writes the mark. If that is already done, closes the store.
-    pub fn settle(&mut self, now: Timestamp) -> StoreResult<()> {
+    pub(super) fn settle(&mut self, now: Timestamp) -> StoreResult<()> {
         match self.rest() {
             Rest::Unsynced => {
                 self.sync(now)?;
@@ -281,7 +284,7 @@ impl GroupFiles {
     }
 
     /// Reads for a member that catches up.
-    pub fn read(&mut self, read: &LogRead, now: Timestamp) -> Found {
+    pub(super) fn read(&mut self, read: &LogRead, now: Timestamp) -> Found {
         let mut found = Vec::new();
         let (mut next, mut bytes) = (read.from, 0);
         while next <= read.through
@@ -300,7 +303,7 @@ impl GroupFiles {
     }
 
     /// Removes the group's directory.
-    pub fn delete(self: Box<Self>) -> StoreResult<()> {
+    pub(super) fn delete(self: Box<Self>) -> StoreResult<()> {
         let LogLocation { disk, dir, .. } = &*self.location;
         remove_dir_if_exists(disk.as_ref(), dir)
             .and_then(|_| dir.parent().map_or(Ok(()), |above| disk.sync_dir(above)))
@@ -308,12 +311,12 @@ impl GroupFiles {
     }
 
     /// The state of the store of the entries, unless it is closed.
-    pub fn state(&mut self) -> Option<jetstream::types::StreamState> {
+    pub(super) fn state(&mut self) -> Option<jetstream::types::StreamState> {
         self.entries.state()
     }
 
     /// Takes the warnings collected since the last call.
-    pub fn take_warnings(&mut self) -> Vec<String> {
+    pub(super) fn take_warnings(&mut self) -> Vec<String> {
         self.entries.take_warnings()
     }
 }

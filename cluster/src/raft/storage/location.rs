@@ -29,13 +29,13 @@ impl fmt::Debug for LogLocation {
 }
 
 impl LogLocation {
-    pub fn new(options: &LogOptions) -> Arc<LogLocation> {
+    pub(super) fn new(options: &LogOptions) -> Arc<LogLocation> {
         let LogOptions { disk, dir, group, storage, keys, secrets, .. } = options.clone();
         Arc::new(LogLocation { disk, dir, group, storage, keys, secrets })
     }
 
     /// Keeps the checksums of different groups apart, so that no file is taken for another group's.
-    pub fn seed(&self) -> u64 {
+    pub(super) fn seed(&self) -> u64 {
         xxh64(self.group.as_bytes(), 0)
     }
 }

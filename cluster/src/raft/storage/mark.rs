@@ -33,7 +33,7 @@ pub(super) struct MarkFile {
 
 impl MarkFile {
     /// Reads the latest mark. Where none can be read, none was written: (0, 0).
-    pub fn open(location: &Arc<LogLocation>) -> MarkFile {
+    pub(super) fn open(location: &Arc<LogLocation>) -> MarkFile {
         let content = location.disk.read(&location.dir.join(FILE)).unwrap_or_default();
         let seed = location.seed();
         let (slots, _) = content.as_chunks::<SLOT_LEN>();
@@ -43,13 +43,13 @@ impl MarkFile {
     }
 
     /// The latest mark; (0, 0) without one.
-    pub fn marked(&self) -> Position {
+    pub(super) fn marked(&self) -> Position {
         self.marked
     }
 
     /// Records that the log is synced up to `position`. Where that fails, it is not tried again for
     /// this position.
-    pub fn write(&mut self, position: Position) -> io::Result<()> {
+    pub(super) fn write(&mut self, position: Position) -> io::Result<()> {
         if position == self.marked {
             return Ok(());
         }

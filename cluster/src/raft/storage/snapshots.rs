@@ -45,7 +45,7 @@ impl SnapshotFiles {
     ///
     /// # Errors
     /// A directory or file that cannot be read now, which does not mean that it is damaged.
-    pub fn open(location: &Arc<LogLocation>) -> StoreResult<(SnapshotFiles, FoundSnapshot)> {
+    pub(super) fn open(location: &Arc<LogLocation>) -> StoreResult<(SnapshotFiles, FoundSnapshot)> {
         let mut files = SnapshotFiles { location: location.clone(), last: Position::START };
         let mut found = FoundSnapshot { snapshot: None, damaged: None };
         for position in files.listed()?.into_iter().rev() {
@@ -106,18 +106,18 @@ impl SnapshotFiles {
     }
 
     /// The last entry that the snapshot in force covers; (0, 0) without one.
-    pub fn last(&self) -> Position {
+    pub(super) fn last(&self) -> Position {
         self.last
     }
 
     /// Reads the snapshot in force; `None` if there is none, or none that can be read.
-    pub fn read(&self) -> Option<Snapshot> {
+    pub(super) fn read(&self) -> Option<Snapshot> {
         let content = self.location.disk.read(&self.path(self.last)).ok()?;
         self.decode(Bytes::from(content)).filter(|snapshot| snapshot.last == self.last)
     }
 
     /// Puts a snapshot in force. It is durable when this returns.
-    pub fn write(&mut self, snapshot: &Snapshot) -> StoreResult<()> {
+    pub(super) fn write(&mut self, snapshot: &Snapshot) -> StoreResult<()> {
         let head = snapshot.encode_head();
         let mut content = Vec::with_capacity(head.len() + snapshot.data.len() + CHECKSUM_LEN);
         content.extend_from_slice(&head);
@@ -137,7 +137,7 @@ impl SnapshotFiles {
     }
 
     /// Removes every snapshot. It is durable when this returns.
-    pub fn clear(&mut self) -> StoreResult<()> {
+    pub(super) fn clear(&mut self) -> StoreResult<()> {
         self.last = Position::START;
         for position in self.listed()? {
             let path = self.path(position);

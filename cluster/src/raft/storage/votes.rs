@@ -56,7 +56,7 @@ impl VoteFiles {
     ///
     /// # Errors
     /// A file that is there and cannot be read now.
-    pub fn open(location: &Arc<LogLocation>) -> StoreResult<VoteFiles> {
+    pub(super) fn open(location: &Arc<LogLocation>) -> StoreResult<VoteFiles> {
         let mut files = VoteFiles { location: location.clone(), content: Content::default() };
         let copy = files.read("checked.idx")?;
         let is_copied = copy.is_some();
@@ -97,17 +97,17 @@ impl VoteFiles {
     }
 
     /// What the files say.
-    pub fn content(&self) -> &Content {
+    pub(super) fn content(&self) -> &Content {
         &self.content
     }
 
     /// Replaces the files whose content changes. It is durable when this returns.
-    pub fn write(&mut self, content: Content) -> StoreResult<()> {
+    pub(super) fn write(&mut self, content: Content) -> StoreResult<()> {
         self.start_write(&content).map_or(Ok(()), |job| self.end_write(&job, content))
     }
 
     /// The job that replaces the files whose content changes, if any does.
-    pub fn start_write(&self, content: &Content) -> Option<DiskJob> {
+    pub(super) fn start_write(&self, content: &Content) -> Option<DiskJob> {
         if *content == self.content {
             return None;
         }
@@ -127,7 +127,7 @@ impl VoteFiles {
     }
 
     /// Runs the job for `content`, unless it has run.
-    pub fn end_write(&mut self, job: &DiskJob, content: Content) -> StoreResult<()> {
+    pub(super) fn end_write(&mut self, job: &DiskJob, content: Content) -> StoreResult<()> {
         job.run().map_err(|failure| disk_error("write", &failure.path, &failure.error()))?;
         self.content = content;
         Ok(())

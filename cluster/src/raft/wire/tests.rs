@@ -107,7 +107,7 @@ fn more_entries_than_the_format_can_count_are_refused() {
         term: Term(1),
         commit: Index(0),
         previous: Position::START,
-        entries: vec![entry.clone(); MAX_ENTRIES],
+        entries: vec![entry.clone(); u16::MAX.into()],
         sender_term: Term(0),
     };
     let read = AppendEntry::decode(&sent.encode().expect("as many as there can be"));

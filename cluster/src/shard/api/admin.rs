@@ -49,7 +49,7 @@ pub(crate) struct Admin {
 impl Admin {
     /// Serves a request whose subject is one of [`is_for_cluster`](jetstream::api::subjects::is_for_cluster).
     /// Accounts that may not make it get no reply.
-    pub fn serve(
+    pub(crate) fn serve(
         &mut self,
         request: &Request<'_>,
         assets: &mut Assets,
@@ -135,7 +135,7 @@ impl Admin {
     }
 
     /// Answers the request once the meta group has committed a server's removal.
-    pub fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn server_removed(&mut self, peer: PeerId, cx: &mut ClusterContext<'_>) {
         if let Some((_, request)) = self.removal.take_if(|(removed, _)| *removed == peer) {
             let kind = response_type(SERVER_REMOVE_RESPONSE);
             request.resume(|it| it.respond(kind, None, Success { success: true }, cx));
@@ -307,4 +307,137 @@ fn rescue(request: &Request<'_>, cx: &mut ClusterContext<'_>) {
         advisories::system("SERVER.META_RESCUE", "meta_rescue", advisory, cx);
     }
     request.respond(response_type("meta_rescue_response"), outcome.err(), body, cx);
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::membership::dismiss;
+    use crate::shard::tests::operator::{assert_has, assert_refused, ephemeral};
+    use crate::shard::tests::reconfiguration::{cancel_move, move_stream, peer_ids};
+    use crate::shard::tests::script::{error_code, numbers};
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+
+    #[test]
+    fn every_server_refuses_a_bad_request_for_a_rescue() {
+        let mut cluster = TestCluster::new(3);
+        for (body, code) in [("", 10003), (r#"{"quorum_needed":4}"#, 10224)] {
+            let codes: Vec<u64> =
+                cluster.administer("META.RESCUE", body).iter().map(error_code).collect();
+            assert_eq!(codes, [code; 3], "{body}");
+        }
+    }
+
+    #[test]
+    fn new_servers_join_the_meta_group_and_a_removed_one_may_return_later() {
+        let mut cluster = TestCluster::new(2);
+        for size in [3, 4] {
+            cluster.add_server();
+            cluster.seconds(5);
+            assert_eq!(cluster.meta_size(), size);
+        }
+        cluster.take_down(3);
+        assert_eq!(cluster.meta_size(), 4);
+        assert_has!(dismiss(&mut cluster, "SERVER.REMOVE", 3), { "success": true });
+        cluster.start(3);
+        cluster.seconds(60);
+        assert_eq!(cluster.meta_size(), 3);
+        cluster.seconds(260);
+        assert_eq!(cluster.meta_size(), 4, "{}", cluster.log());
+    }
+
+    /// The successful removal once had no audit advisory.
+    #[test]
+    fn the_removal_of_a_server_is_answered_and_audited_when_it_has_a_quorum() {
+        let mut cluster = TestCluster::new(5);
+        cluster.make_meta_leader(0);
+        let (inbox, audits) = (
+            cluster.subscribe_as_system(0, "first"),
+            cluster.subscribe_as_system(0, "$JS.EVENT.ADVISORY.API"),
+        );
+        (2..5).for_each(|server| cluster.kill(server, false));
+        cluster.publish_as_system(0, "$JS.API.SERVER.REMOVE", "first", br#"{"peer":"s4"}"#);
+        cluster.seconds(1);
+        assert!(cluster.take(inbox).is_empty());
+        for server in [4, 3] {
+            assert_refused(&dismiss(&mut cluster, "SERVER.REMOVE", server), 10202, "");
+        }
+        cluster.start(2);
+        cluster.seconds(3);
+        assert_has!(cluster.take_json(inbox)[0], { "success": true });
+        assert_refused(&dismiss(&mut cluster, "SERVER.REMOVE", 4), 10044, "");
+        let respond = |audit: &Value| {
+            serde_json::from_str(audit["response"].as_str().expect("text")).expect("JSON")
+        };
+        let codes: Vec<u64> =
+            cluster.take_json(audits).iter().map(|audit| error_code(&respond(audit))).collect();
+        assert_eq!(codes, [10202, 10202, 0, 10044]);
+    }
+
+    #[test]
+    fn the_system_account_moves_one_replica_at_a_time() {
+        for replicas in 1..=3 {
+            let mut cluster = TestCluster::super_cluster(&[4, 1]);
+            cluster.add_stream(json!({ "num_replicas": replicas }));
+            cluster.add_consumer(json!({}));
+            cluster.add_consumer(ephemeral());
+            cluster.fill(0..10);
+            let mut peers = cluster.settled("S");
+            let bytes = cluster.call("INFO", Value::Null)["storage"].clone();
+            for round in 0..6 {
+                let (from, spare) = (
+                    peers[round % replicas],
+                    (0..4).find(|n| !peers.contains(n)).expect("a server"),
+                );
+                let tags = Vec::from_iter((round % 3 > 0).then(|| format!("s{spare}")));
+                let mut order = cluster.assignment("S").group.peers;
+                move_stream(&mut cluster, (round < 5).then_some(from), &tags);
+                let is_cancelled = round == 1 && error_code(&cancel_move(&mut cluster)) == 0;
+                let before = std::mem::replace(&mut peers, cluster.settled("S"));
+                let new: Vec<usize> =
+                    peers.iter().copied().filter(|peer| !before.contains(peer)).collect();
+                assert_eq!(
+                    (peers.len(), new.len()),
+                    (replicas, usize::from(round != 1)),
+                    "round {round}"
+                );
+                assert!(is_cancelled || round == 5 || !peers.contains(&from));
+                assert!(is_cancelled || tags.is_empty() || new == [spare]);
+                // Those that stay keep their order, and the new peer is the last.
+                let ids = |servers: &[usize]| {
+                    servers.iter().flat_map(|n| peer_ids(*n..n + 1)).collect::<Vec<_>>()
+                };
+                order.retain(|peer| ids(&peers).contains(peer));
+                assert_eq!(cluster.assignment("S").group.peers, [order, ids(&new)].concat());
+                assert_eq!(cluster.settled("S.c"), peers);
+                assert_eq!(cluster.consume("e", 1), [round.to_string()]);
+                assert_eq!(cluster.content("S"), numbers(0..10));
+                assert_eq!(cluster.call("INFO", Value::Null)["storage"], bytes);
+            }
+        }
+    }
+
+    /// A header without its last line break hid the field that names the client's account. The other servers then took
+    /// the request for one of the system account.
+    #[test]
+    fn no_header_makes_a_request_one_of_the_system_account() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let forged = r#"Nats-Request-Info: {"acc":"$SYS"}"#;
+        let headers = [
+            "NATS/1.0\r\nA: b".to_owned(),
+            "NATS/1.0".to_owned(),
+            "x".repeat(20),
+            format!("NATS/1.0\r\nA: b\n{forged}\r\n\r\n"),
+            format!("NATS/1.0\r\n{forged}\r\n{forged}\r\n\r\n"),
+            format!("NATS/1.0\r\n{forged}"),
+        ];
+        for header in headers {
+            (0..3).for_each(|server| {
+                cluster.publish(server, "$JS.API.ACCOUNT.PURGE.A", "nobody", &header, "")
+            });
+            cluster.seconds(1);
+            assert_eq!(cluster.api(0, "STREAM.NAMES", "")["total"], 1, "{header:?}");
+        }
+    }
 }

@@ -31,11 +31,11 @@ pub(super) struct ConsumerApi<'a> {
 }
 
 impl<'a> ConsumerApi<'a> {
-    pub fn new(request: &'a Request<'a>, stream: &'a str) -> ConsumerApi<'a> {
+    pub(super) fn new(request: &'a Request<'a>, stream: &'a str) -> ConsumerApi<'a> {
         ConsumerApi { request, stream }
     }
 
-    pub fn create(
+    pub(super) fn create(
         &self,
         body: CreateConsumerRequest,
         cx: &mut ClusterContext<'_>,
@@ -83,7 +83,11 @@ impl<'a> ConsumerApi<'a> {
         Ok(())
     }
 
-    pub fn delete(&self, consumer: &str, cx: &mut ClusterContext<'_>) -> Result<(), ApiError> {
+    pub(super) fn delete(
+        &self,
+        consumer: &str,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), ApiError> {
         let ConsumerApi { request, stream } = *self;
         let mut assignment = cx.meta.planned_consumer(&request.account, stream, consumer)?;
         assignment.client.clone_from(&request.client);
@@ -91,7 +95,7 @@ impl<'a> ConsumerApi<'a> {
         Ok(())
     }
 
-    pub fn pause(
+    pub(super) fn pause(
         &self,
         consumer: &str,
         body: &PauseRequest,
@@ -114,7 +118,7 @@ impl<'a> ConsumerApi<'a> {
     }
 
     /// `CONSUMER.PEER.REMOVE` and `CONSUMER.PEER.EVACUATE`: another peer of the stream takes one's place.
-    pub fn remove_peer(
+    pub(super) fn remove_peer(
         &self,
         consumer: &str,
         peer: Result<String, ApiError>,
@@ -194,5 +198,128 @@ pub(crate) fn remove_inactive_consumer(request: &ConsumerRequest, cx: &mut Clust
         && found.created.to_timestamp() == request.created.to_timestamp()
     {
         cx.propose(Op::RemoveConsumer(found));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::inspection::figures;
+    use crate::shard::tests::operator::durable;
+    use crate::shard::tests::script::{SECOND, error_code};
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+
+    #[test]
+    fn all_who_create_the_same_consumer_at_once_succeed() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let config = durable("c", json!({ "deliver_subject": "d", "deliver_group": "q" }));
+        let request =
+            ("CONSUMER.CREATE.S.c".to_owned(), json!({ "stream_name": "S", "config": config }));
+        for _ in 0..2 {
+            assert_eq!(cluster.call_at_once(&vec![request.clone(); 10]), [0; 10]);
+        }
+        assert_eq!(cluster.settled("S.c"), [0, 1, 2]);
+        assert_eq!(cluster.meta_shard(0).meta_report(cluster.now).expect("a report").ha_assets, 3);
+    }
+
+    #[test]
+    fn the_action_of_a_request_decides_between_creating_and_updating_a_consumer() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
+            for (name, action, field, value, code) in [
+                ("c", "create", "description", "first", 0),
+                ("c", "create", "description", "first", 0),
+                ("c", "create", "description", "second", 10148),
+                ("c", "update", "description", "second", 0),
+                ("d", "update", "description", "second", 10149),
+                ("c", "", "deliver_policy", "new", 10012),
+            ] {
+                let config = json!({ "name": name, "filter_subject": "s.a", field: value });
+                let request = json!({ "stream_name": "S", "config": config, "action": action });
+                let response =
+                    cluster.call(&format!("CONSUMER.CREATE.S.{name}.s.a"), request.clone());
+                assert_eq!(error_code(&response), code, "{request}");
+                assert!(
+                    code != 0 || (response["name"] == name && response["config"]["name"] == name)
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn consumers_inherit_the_limits_of_their_stream_which_cannot_fall_below_them() {
+        let limits = |pending: u64, seconds: i64| json!({ "consumer_limits": { "max_ack_pending": pending, "inactive_threshold": seconds * SECOND } });
+        let mut cluster = TestCluster::with_stream(limits(20, 100));
+        let inherited = cluster.add_consumer(json!({}));
+        assert_eq!(
+            figures(&inherited["config"], "max_ack_pending inactive_threshold"),
+            [20, 100_000_000_000]
+        );
+        assert_eq!(cluster.consumer_refusal("d", json!({ "max_ack_pending": 21 })), 10121);
+        assert_eq!(
+            cluster.consumer_refusal("d", json!({ "inactive_threshold": 101 * SECOND })),
+            10153
+        );
+        for (pending, seconds, code, then) in
+            [(10, 100, 10069, 20), (20, 50, 10069, 20), (30, 100, 0, 30), (0, 100, 0, 0)]
+        {
+            assert_eq!(error_code(&cluster.try_update("S", limits(pending, seconds))), code);
+            assert_eq!(
+                figures(&cluster.edited("S", json!({})), "consumer_limits/max_ack_pending"),
+                [then]
+            );
+        }
+    }
+
+    #[test]
+    fn a_lowered_limit_of_consumers_keeps_those_that_exist() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
+        cluster.edit("S", json!({ "max_consumers": 1 }));
+        cluster.restart_all(false);
+        assert_eq!(cluster.consumer_refusal("e", json!({})), 10026);
+        cluster.add_durable("d", json!({ "max_ack_pending": 1_001 }));
+        cluster.api(0, "CONSUMER.DELETE.S.d", "");
+        cluster.add_durable("c", json!({ "max_ack_pending": 1_001 }));
+        assert_eq!(cluster.consumer_refusal("d", json!({})), 10026);
+        cluster.edit("S", json!({ "max_consumers": -1 }));
+        ["d", "e"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
+        assert_eq!(cluster.info_of("S")["state"]["consumer_count"], 3);
+    }
+
+    /// Each replica once looked for listeners itself, after the change was committed, and stayed unhealthy.
+    #[test]
+    fn a_deliver_subject_in_use_is_not_changed() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let listener = cluster.subscribe(1, "old");
+        cluster.add_consumer(json!({ "deliver_subject": "old" }));
+        assert_eq!(cluster.consumer_refusal("c", json!({ "deliver_subject": "new" })), 10013);
+        cluster.converge();
+        cluster.unsubscribe(listener);
+        assert_eq!(
+            cluster.add_consumer(json!({ "deliver_subject": "new" }))["config"]["deliver_subject"],
+            "new"
+        );
+    }
+
+    #[test]
+    fn of_consumers_that_want_the_same_subject_of_a_work_queue_at_once_one_is_created() {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "retention": "workqueue", "num_replicas": 1 }));
+        for n in 0..9 {
+            let config = json!({ "durable_name": format!("c{n}"), "filter_subject": "s.a", "ack_policy": "explicit" });
+            let request = json!({ "stream_name": "S", "config": config }).to_string();
+            cluster.publish(
+                n % 3,
+                &format!("$JS.API.CONSUMER.CREATE.S.c{n}"),
+                "nobody",
+                "",
+                &request,
+            );
+        }
+        cluster.seconds(2);
+        assert_eq!(cluster.info_of("S")["state"]["consumer_count"], 1);
+        assert_eq!(cluster.call_ok("CONSUMER.NAMES.S", Value::Null)["total"], 1);
     }
 }

@@ -15,13 +15,13 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     /// An inbox below `prefix`, to which it adds a random name.
-    pub fn new(mut prefix: String, random: &mut Random) -> Inbox {
+    pub(super) fn new(mut prefix: String, random: &mut Random) -> Inbox {
         random.append_name(8, &mut prefix);
         Inbox { wildcard: prefix + ".*", last: 0 }
     }
 
     /// The subject of all replies.
-    pub fn subject(&self) -> &str {
+    pub(super) fn subject(&self) -> &str {
         &self.wildcard
     }
 
@@ -30,17 +30,17 @@ impl Inbox {
     }
 
     /// A new request, and its reply subject.
-    pub fn next(&mut self) -> (RequestId, String) {
+    pub(super) fn next(&mut self) -> (RequestId, String) {
         self.last += 1;
         (RequestId(self.last), format!("{}{}", self.prefix(), self.last))
     }
 
-    pub fn contains(&self, subject: &[u8]) -> bool {
+    pub(super) fn contains(&self, subject: &[u8]) -> bool {
         subject.starts_with(self.prefix().as_bytes())
     }
 
     /// The request of a reply subject.
-    pub fn request_of(&self, subject: &[u8]) -> Option<RequestId> {
+    pub(super) fn request_of(&self, subject: &[u8]) -> Option<RequestId> {
         let number = subject.strip_prefix(self.prefix().as_bytes())?;
         std::str::from_utf8(number).ok()?.parse().ok().map(RequestId)
     }

@@ -26,13 +26,13 @@ pub(crate) struct LargeRequests {
 
 impl LargeRequests {
     /// Charges a request with a body of `bytes` to its account, or refuses it.
-    pub fn admit(&mut self, account: &str, bytes: usize, now: Time) -> Result<(), ApiError> {
+    pub(crate) fn admit(&mut self, account: &str, bytes: usize, now: Time) -> Result<(), ApiError> {
         check_request_size(bytes)?;
         self.spend(account, bytes, "requests over 16 KiB are limited to 1 MB a second", now)
     }
 
     /// Charges the large configurations that the reply to a call may show, or refuses the call.
-    pub fn admit_reply(
+    pub(crate) fn admit_reply(
         &mut self,
         account: &str,
         call: &Call<'_>,

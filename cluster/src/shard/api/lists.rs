@@ -81,21 +81,21 @@ struct Config {
 }
 
 impl Lists {
-    pub fn new(random: &mut Random) -> Lists {
+    pub(crate) fn new(random: &mut Random) -> Lists {
         Lists { inbox: Inbox::new("$JSC.R.".to_owned(), random), pending: BTreeMap::new() }
     }
 
     /// The subject of all answers.
-    pub fn subject(&self) -> &str {
+    pub(crate) fn subject(&self) -> &str {
         self.inbox.subject()
     }
 
     /// A subject for replies that belong to no list.
-    pub fn new_inbox(&mut self) -> String {
+    pub(crate) fn new_inbox(&mut self) -> String {
         self.inbox.next().1
     }
 
-    pub fn is_for(&self, subject: &str) -> bool {
+    pub(crate) fn is_for(&self, subject: &str) -> bool {
         self.inbox.contains(subject.as_bytes())
     }
 
@@ -108,11 +108,11 @@ impl Lists {
         Ok(())
     }
 
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         self.pending.values().map(|list| list.until).min()
     }
 
-    pub fn list_streams(
+    pub(crate) fn list_streams(
         &mut self,
         requested: &PageRequest,
         request: &Request<'_>,
@@ -123,7 +123,7 @@ impl Lists {
         self.list(Call::StreamList, "streams", named, request, &asset, cx)
     }
 
-    pub fn list_consumers(
+    pub(crate) fn list_consumers(
         &mut self,
         stream: &str,
         requested: &PageRequest,
@@ -210,7 +210,7 @@ impl Lists {
     }
 
     /// Adds a received answer to its list.
-    pub fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn listed(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.inbox.request_of(&message.subject) else { return };
         let Some(list) = self.pending.get_mut(&id) else { return };
         let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
@@ -228,7 +228,7 @@ impl Lists {
         }
     }
 
-    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         while let Some((id, _)) = self.pending.iter().find(|(_, list)| list.until <= cx.time) {
             let id = *id;
             if let Some(list) = self.pending.remove(&id) {

@@ -66,7 +66,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub fn new(settings: &Settings, random: &mut Random) -> Relay {
+    pub(crate) fn new(settings: &Settings, random: &mut Random) -> Relay {
         let hash = crate::meta::nodes::peer_id(&settings.server_id);
         Relay {
             inbox: Inbox::new(format!("_R_.{hash}"), random),
@@ -78,12 +78,12 @@ impl Relay {
     }
 
     /// The subject of all answers.
-    pub fn subject(&self) -> &str {
+    pub(crate) fn subject(&self) -> &str {
         self.inbox.subject()
     }
 
     /// Registers a client's request, and returns the reply subject to relay it with.
-    pub fn expect(&mut self, account: &str, request: &Incoming, now: Time) -> Bytes {
+    pub(crate) fn expect(&mut self, account: &str, request: &Incoming, now: Time) -> Bytes {
         if request.reply.is_empty() {
             return Bytes::new();
         }
@@ -115,7 +115,12 @@ impl Relay {
     }
 
     /// Forwards a reply to its client; `false` if the message is not for the relay.
-    pub fn forward_reply(&mut self, response: &Incoming, now: Time, out: &mut dyn Host) -> bool {
+    pub(crate) fn forward_reply(
+        &mut self,
+        response: &Incoming,
+        now: Time,
+        out: &mut dyn Host,
+    ) -> bool {
         if !self.inbox.contains(&response.subject) {
             return false;
         }
@@ -134,12 +139,12 @@ impl Relay {
     }
 
     /// When [`Relay::tick`] must next check the held replies.
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         (!self.held.is_empty()).then_some(self.next_look)
     }
 
     /// Forwards held replies whose interest has arrived or whose wait is over, and drops expired requests.
-    pub fn tick(&mut self, now: Time, out: &mut dyn Host) {
+    pub(crate) fn tick(&mut self, now: Time, out: &mut dyn Host) {
         self.next_look = now + INTEREST_WAIT.1;
         self.held.retain(|Held { client, response, subject, until }| {
             let waits = now < *until && !out.has_interest(&client.account, subject.as_bytes());

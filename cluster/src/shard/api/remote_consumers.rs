@@ -35,17 +35,17 @@ struct Info {
 
 impl RemoteConsumers {
     /// `inbox` is a subject of the system account that no other backup uses.
-    pub fn new(inbox: String) -> RemoteConsumers {
+    pub(crate) fn new(inbox: String) -> RemoteConsumers {
         RemoteConsumers { inbox, states: BTreeMap::new(), open_requests: 0, repeat_at: Time::ZERO }
     }
 
     /// Whether [`RemoteConsumers::collect`] should be called again.
-    pub fn is_due(&self, now: Time) -> bool {
+    pub(crate) fn is_due(&self, now: Time) -> bool {
         self.open_requests == 0 || self.repeat_at <= now
     }
 
     /// Takes in a reply, if it is for this backup.
-    pub fn received(&mut self, subject: &str, json: &[u8]) {
+    pub(crate) fn received(&mut self, subject: &str, json: &[u8]) {
         if subject == self.inbox
             && let Ok(Info { name, delivered, ack_floor, num_ack_pending }) =
                 serde_json::from_slice(json)
@@ -58,7 +58,7 @@ impl RemoteConsumers {
     }
 
     /// Returns all `wanted` consumers, or else requests the missing ones and names the first.
-    pub fn collect(
+    pub(crate) fn collect(
         &mut self,
         wanted: &[&ConsumerAssignment],
         system_account: &str,

@@ -35,16 +35,16 @@ pub(crate) struct PendingRequest {
 }
 
 impl PendingRequest {
-    pub fn new(request: &Request<'_>) -> PendingRequest {
+    pub(crate) fn new(request: &Request<'_>) -> PendingRequest {
         PendingRequest { message: request.message.clone(), info: request.info.clone() }
     }
 
-    pub fn message(&self) -> &Incoming {
+    pub(crate) fn message(&self) -> &Incoming {
         &self.message
     }
 
     /// Calls `f` with the request, which decodes as it has before.
-    pub fn resume(self, f: impl FnOnce(Request<'_>)) {
+    pub(crate) fn resume(self, f: impl FnOnce(Request<'_>)) {
         if let Some(request) = Request::new(&self.message, self.info) {
             f(request);
         }
@@ -66,19 +66,23 @@ impl Sender for RequestInfo<'_> {
 }
 
 impl<'a> Request<'a> {
-    pub fn new(message: &'a Incoming, info: Value) -> Option<Request<'a>> {
+    pub(crate) fn new(message: &'a Incoming, info: Value) -> Option<Request<'a>> {
         let subject = std::str::from_utf8(&message.subject).ok()?;
         let client = Requester::decode(info.to_string().as_bytes()).ok()?;
         Some(Request { account: client.owner().to_owned(), subject, message, client, info })
     }
 
     /// The reply subject, as assignments carry it.
-    pub fn reply(&self) -> String {
+    pub(crate) fn reply(&self) -> String {
         String::from_utf8_lossy(&self.message.reply).into_owned()
     }
 
     /// Decodes and checks the request, as a single server does.
-    pub fn parse(&self, call: &Call<'_>, cx: &mut ClusterContext<'_>) -> Result<Command, ApiError> {
+    pub(crate) fn parse(
+        &self,
+        call: &Call<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<Command, ApiError> {
         let (header, admission) = (&self.message.header, self.admission(cx));
         self.with_body(cx, |body| command::parse(call, self.subject, header, body, admission))
     }
@@ -101,7 +105,7 @@ impl<'a> Request<'a> {
     }
 
     /// Decodes the body of an administration request, which only a cluster has.
-    pub fn read<T: DeserializeOwned + Default>(
+    pub(crate) fn read<T: DeserializeOwned + Default>(
         &self,
         shape: &'static Object,
         cx: &mut ClusterContext<'_>,
@@ -110,7 +114,7 @@ impl<'a> Request<'a> {
     }
 
     /// Decodes a body that may be missing.
-    pub fn read_optional<T: DeserializeOwned + Default>(
+    pub(crate) fn read_optional<T: DeserializeOwned + Default>(
         &self,
         shape: &'static Object,
         cx: &mut ClusterContext<'_>,
@@ -119,7 +123,7 @@ impl<'a> Request<'a> {
     }
 
     /// Decodes a body that must be there.
-    pub fn read_required<T: DeserializeOwned + Default>(
+    pub(crate) fn read_required<T: DeserializeOwned + Default>(
         &self,
         shape: &'static Object,
         cx: &mut ClusterContext<'_>,
@@ -131,12 +135,12 @@ impl<'a> Request<'a> {
     }
 
     /// Answers a request with an error.
-    pub fn refuse(&self, call: &Call<'_>, error: ApiError, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn refuse(&self, call: &Call<'_>, error: ApiError, cx: &mut ClusterContext<'_>) {
         self.send_and_record(&command::error_response(call, call.response_type(), error), true, cx);
     }
 
     /// Answers a request with `success` or an error.
-    pub fn reply_success(
+    pub(crate) fn reply_success(
         &self,
         call: &Call<'_>,
         outcome: Result<(), ApiError>,
@@ -147,7 +151,7 @@ impl<'a> Request<'a> {
     }
 
     /// Sends a response of that type, counts it and publishes its audit advisory.
-    pub fn respond(
+    pub(crate) fn respond(
         &self,
         kind: String,
         error: Option<ApiError>,
@@ -159,7 +163,7 @@ impl<'a> Request<'a> {
     }
 
     /// Sends a response that is encoded already.
-    pub fn send_and_record(&self, json: &[u8], is_error: bool, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn send_and_record(&self, json: &[u8], is_error: bool, cx: &mut ClusterContext<'_>) {
         cx.send_response(&self.message.reply, json);
         let replied = CompletedRequest {
             account: &self.account,
@@ -173,12 +177,17 @@ impl<'a> Request<'a> {
     }
 
     /// Answers as the meta leader, if no server can answer for an asset.
-    pub fn refuse_unavailable(&self, asset: &Asset, call: &Call<'_>, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn refuse_unavailable(
+        &self,
+        asset: &Asset,
+        call: &Call<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
         self.refuse_as_meta_leader(call, cx.meta.check_available(asset, cx.nodes), cx);
     }
 
     /// Sends the error of a verdict on an asset, or an earlier one of the request itself.
-    pub fn refuse_as_meta_leader(
+    pub(crate) fn refuse_as_meta_leader(
         &self,
         call: &Call<'_>,
         verdict: Result<(), ApiError>,
@@ -193,7 +202,7 @@ impl<'a> Request<'a> {
     }
 
     /// Lets the local engine answer.
-    pub fn pass_on(&self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn pass_on(&self, cx: &mut ClusterContext<'_>) {
         let (message, sender) = (self.message.clone(), RequestInfo(&self.info));
         cx.engine.received(Target::Api, &self.account, message, &sender, cx.now, cx.out);
     }
@@ -231,5 +240,62 @@ pub(crate) fn audit_deletion(op: &Op, cx: &mut ClusterContext<'_>) {
         let response =
             Response { kind: call.response_type(), error: None, body: Success { success: true } };
         audit_logged(client, subject, &response.to_json(), false, cx);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::operator::{assert_has, assert_refused, durable, ephemeral};
+    use crate::shard::tests::script::error_code;
+    use crate::shard::tests::stream_api::advisories;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+
+    #[test]
+    fn account_info_is_answered_once_and_counts_the_requests_of_all_servers() {
+        let mut cluster = TestCluster::new(3);
+        for (name, replicas) in [("A", 1), ("B", 2), ("C", 3)] {
+            cluster.add_stream(json!({ "name": name, "num_replicas": replicas }));
+            assert_eq!(error_code(&cluster.try_consumer(name, ephemeral())), 0);
+            assert_refused(&cluster.info(&format!("{name}.missing")), 10014, "");
+        }
+        assert_refused(&cluster.info("MISSING"), 10059, "");
+        assert_eq!(cluster.call_at_once(&[("INFO".to_owned(), Value::Null)]), [0]);
+        let info = cluster.call("INFO", Value::Null);
+        assert_has!(info, { "streams": 3, "consumers": 3, "api": { "total": 11, "errors": 4 } });
+        assert_refused(&cluster.call_as_system("INFO", Value::Null), 10039, "");
+    }
+
+    /// Deletions and purges once had no audit advisory in a cluster.
+    #[test]
+    fn each_request_is_audited_and_restarts_repeat_no_advisory() {
+        let mut cluster = TestCluster::new(3);
+        let inbox = cluster.subscribe(0, "$JS.EVENT.ADVISORY.>");
+        let without_elections = |cluster: &mut TestCluster| {
+            let mut kinds = advisories(cluster, inbox);
+            kinds.retain(|kind| !kind.ends_with("LEADER_ELECTED"));
+            kinds
+        };
+        cluster.add_stream(json!({}));
+        cluster.add_stream(json!({ "name": "T", "num_replicas": 1 }));
+        cluster.add_consumer(json!({}));
+        cluster.add_consumer(durable("single", json!({ "num_replicas": 1 })));
+        let created = ["CONSUMER.CREATED", "CONSUMER.CREATED", "STREAM.CREATED", "STREAM.CREATED"];
+        assert_eq!(without_elections(&mut cluster), [["API"; 4], created].concat());
+        for server in [0, 1, 2, 0, 1, 2] {
+            cluster.kill(server, false);
+            cluster.start(server);
+            cluster.seconds(6);
+        }
+        assert_eq!(without_elections(&mut cluster), [""; 0]);
+        cluster.fill(0..1);
+        cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 1 }));
+        cluster.call_ok("STREAM.PURGE.S", Value::Null);
+        assert_eq!(without_elections(&mut cluster), ["API"; 2]);
+        cluster.call_ok("CONSUMER.DELETE.S.single", Value::Null);
+        assert_eq!(without_elections(&mut cluster), ["API", "CONSUMER.DELETED"]);
+        cluster.call_ok("STREAM.DELETE.S", Value::Null);
+        assert_eq!(without_elections(&mut cluster), ["API", "CONSUMER.DELETED", "STREAM.DELETED"]);
     }
 }

@@ -154,7 +154,7 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub fn new(settings: &Settings, random: &mut Random) -> Router {
+    pub(crate) fn new(settings: &Settings, random: &mut Random) -> Router {
         Router {
             relay: Relay::new(settings, random),
             lists: Lists::new(random),
@@ -166,32 +166,32 @@ impl Router {
     }
 
     /// The subjects of the replies that the relay gets, and of those that lists and backups get.
-    pub fn subjects(&self) -> [&str; 2] {
+    pub(crate) fn subjects(&self) -> [&str; 2] {
         [self.relay.subject(), self.lists.subject()]
     }
 
-    pub fn admin_mut(&mut self) -> &mut Admin {
+    pub(crate) fn admin_mut(&mut self) -> &mut Admin {
         &mut self.admin
     }
 
     /// The number of requests that wait.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
     /// When [`Router::tick`] has something to do.
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         [self.relay.deadline(), self.lists.deadline()].into_iter().flatten().min()
     }
 
     /// Ends the lists and the relayed requests that have waited long enough.
-    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         self.lists.tick(cx);
         self.relay.tick(cx.time, cx.out);
     }
 
     /// Handles another server's reply; `false` if the message is none that this shard has asked for.
-    pub fn on_reply(
+    pub(crate) fn on_reply(
         &mut self,
         subject: &str,
         message: &Incoming,
@@ -210,7 +210,7 @@ impl Router {
     }
 
     /// Handles an API request from a local client or from another server.
-    pub fn request(
+    pub(crate) fn request(
         &mut self,
         account: &str,
         message: Incoming,
@@ -284,7 +284,7 @@ impl Router {
     }
 
     /// Handles a request that another shard has forwarded.
-    pub fn forwarded(
+    pub(crate) fn forwarded(
         &mut self,
         message: &Incoming,
         to: &mut Handlers<'_>,
@@ -465,7 +465,11 @@ impl Router {
     }
 
     /// Serves the waiting requests that are ready or have timed out.
-    pub fn serve_waiting_requests(&mut self, to: &mut Handlers<'_>, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn serve_waiting_requests(
+        &mut self,
+        to: &mut Handlers<'_>,
+        cx: &mut ClusterContext<'_>,
+    ) {
         for WaitingRequest { awaited, request, until } in std::mem::take(&mut self.waiting) {
             let is_there = match &awaited {
                 Awaited::Account(account) => cx.engine.accounts().is_enabled(account),
@@ -740,4 +744,152 @@ fn is_direct(stream: &str, request: &Request<'_>, cx: &ClusterContext<'_>) -> bo
     let has_retention = origin
         .is_some_and(|found| found.assignment.stream.config.retention != RetentionPolicy::Limits);
     config.direct && !(config.sourcing && !config.name.is_empty() && has_retention)
+}
+
+#[cfg(test)]
+mod tests {
+
+    use crate::shard::tests::script::error_code;
+
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
+
+    use serde_json::{Value, json};
+    use std::time::Duration;
+
+    const UNAVAILABLE: u64 = 10008;
+
+    #[test]
+    fn a_flood_of_requests_is_answered_up_to_the_queue_limit_and_the_rest_is_reported() {
+        let configure = |settings: &mut jetstream::shard::Settings| settings.info_queue_limit = 20;
+        let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
+        let advisories = cluster.subscribe_as_system(0, "$JS.EVENT.ADVISORY.API.LIMIT_REACHED");
+        assert_eq!(cluster.send_all(&[("$JS.API.STREAM.NAMES", "", ""); 70]).len(), 20);
+        assert_eq!(cluster.send_all(&[("$JS.API.STREAM.NAMES", "", ""); 20]).len(), 20);
+        let advisory: Value =
+            serde_json::from_slice(&cluster.take(advisories)[0].payload).expect("JSON");
+        assert_eq!(advisory["dropped"], 50);
+    }
+
+    #[test]
+    fn info_requests_during_a_transfer_of_leadership_get_one_reply_each() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.transit().job_time =
+            (0..3).map(|server| (server, Duration::from_millis(20))).collect();
+        let inbox = cluster.subscribe(0, "info");
+        for (kind, name) in [("STREAM", "S"), ("CONSUMER", "S.c")] {
+            cluster.publish(0, &format!("$JS.API.{kind}.LEADER.STEPDOWN.{name}"), "nobody", "", "");
+            for _ in 0..50 {
+                cluster.run_for(Duration::from_millis(4));
+                cluster.publish(0, &format!("$JS.API.{kind}.INFO.{name}"), "info", "", "");
+            }
+            cluster.seconds(4);
+            assert_eq!(
+                cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(),
+                [0; 50]
+            );
+        }
+    }
+
+    /// Such a leader served reads until it stepped down, up to 20 s later.
+    #[test]
+    fn a_leader_that_is_cut_off_stops_serving_reads_before_the_election_timeout() {
+        let reads = [
+            ("STREAM.MSG.GET.S", r#"{"last_by_subj":"s.a"}"#),
+            ("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"backup"}"#),
+            ("CONSUMER.INFO.S.c", ""),
+            ("STREAM.INFO.NEW", ""),
+            ("STREAM.NAMES", ""),
+            ("CONSUMER.LIST.S", ""),
+            ("STREAM.INFO.S", ""),
+            ("DIRECT.GET.S.s.a", ""),
+        ];
+        let mut stale = Vec::new();
+        for (call, body) in reads {
+            let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
+            cluster.add_consumer(json!({}));
+            cluster.fill(0..3);
+            ["", "S", "S.c"].into_iter().for_each(|asset| cluster.hand_over(asset, 0));
+            cluster.cut_off(0, true);
+            cluster.run_for(Duration::from_millis(3_990));
+            let reply = cluster.ask(0, &format!("$JS.API.{call}"), body);
+            let is_right = match (call, &reply) {
+                ("DIRECT.GET.S.s.a", _) => reply.is_none(),
+                ("STREAM.INFO.S", Some(info)) => {
+                    info["cluster"]["leader"].is_null() && info["cluster"]["replicas"].is_array()
+                }
+                _ => reply.as_ref().map(error_code) == Some(UNAVAILABLE),
+            };
+            stale.extend((!is_right).then_some(call));
+        }
+        assert!(stale.is_empty(), "{stale:?}");
+    }
+
+    /// Its closed logs heard no leaders, so it replied as a member of groups that have none.
+    #[test]
+    fn a_server_with_a_full_disk_leaves_replies_to_the_leaders() {
+        for spare_bytes in [0, 20_000] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({}));
+            ["", "S", "S.c"].into_iter().for_each(|asset| cluster.hand_over(asset, 0));
+            cluster.disk(2).set_capacity(Some(cluster.disk(2).used() + spare_bytes));
+            cluster.update("S", json!({ "metadata": { "large": "x".repeat(50_000) } }));
+            for stored in 1..=20 {
+                cluster.send("s.a", "", &"x".repeat(50_000));
+                assert_eq!(cluster.consume("c", 1).len(), 1);
+                assert_eq!(cluster.api(2, "STREAM.INFO.S", "")["state"]["messages"], stored);
+                assert_eq!(
+                    cluster.api(2, "STREAM.LIST", "")["streams"][0]["state"]["messages"],
+                    stored
+                );
+                cluster.api(2, "STREAM.MSG.GET.S", &json!({ "seq": stored }).to_string());
+                cluster.api(2, "CONSUMER.INFO.S.c", "");
+            }
+            assert!(!cluster.log().contains("NO quorum"), "{}", cluster.log());
+        }
+    }
+
+    #[test]
+    fn a_request_for_a_missing_stream_is_answered_although_the_next_one_creates_it() {
+        let mut cluster = TestCluster::new(3);
+        let leader = cluster.leading("");
+        let inbox = cluster.subscribe(leader, "info");
+        cluster.publish(leader, "$JS.API.STREAM.INFO.S", "info", "", "");
+        cluster.api(leader, "STREAM.CREATE.S", r#"{"name":"S"}"#);
+        assert_eq!(cluster.take_json(inbox)[0]["error"]["err_code"], 10059);
+    }
+
+    /// Workers that start together each ask for their consumer, and create it if it is missing.
+    #[test]
+    fn every_info_request_gets_a_reply_while_its_asset_is_created() {
+        let millis = std::time::Duration::from_millis;
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.transit().delay = millis(1);
+            cluster.transit().delays_commands = false;
+            cluster.transit().job_time.extend((0..3).map(|server| (server, millis(5))));
+            let stream = json!({ "name": "T", "num_replicas": replicas });
+            let config = json!({ "durable_name": "d", "num_replicas": replicas });
+            let consumer = json!({ "stream_name": "S", "config": config });
+            for (create, body, info) in [
+                ("STREAM.CREATE.T", stream, "STREAM.INFO.T"),
+                ("CONSUMER.CREATE.S.d", consumer, "CONSUMER.INFO.S.d"),
+            ] {
+                cluster.publish(0, &format!("$JS.API.{create}"), "created", "", &body.to_string());
+                let mut clients = Vec::new();
+                for n in 0..100 {
+                    let reply = format!("{info}.{n}");
+                    clients.push(cluster.subscribe(n % 3, &reply));
+                    cluster.publish(n % 3, &format!("$JS.API.{info}"), &reply, "", "");
+                    cluster.run_for(millis(1) / 2);
+                }
+                cluster.seconds(1);
+                let first = |client| cluster.take_json(client).first().map(error_code);
+                let codes: Vec<_> = clients.into_iter().map(first).collect();
+                let is_true = |code: &Option<u64>| matches!(code, Some(0 | 10014 | 10059));
+                assert!(codes.iter().all(is_true), "{info}, {replicas}: {codes:?}");
+                assert_eq!(codes.last(), Some(&Some(0)));
+            }
+        }
+    }
 }

@@ -28,11 +28,11 @@ pub(super) struct StreamApi<'a> {
 }
 
 impl<'a> StreamApi<'a> {
-    pub fn new(request: &'a Request<'a>, reconciler: &'a mut Reconciler) -> StreamApi<'a> {
+    pub(super) fn new(request: &'a Request<'a>, reconciler: &'a mut Reconciler) -> StreamApi<'a> {
         StreamApi { request, reconciler }
     }
 
-    pub fn create(
+    pub(super) fn create(
         &mut self,
         stream: &str,
         StreamConfigRequest { config, pedantic }: StreamConfigRequest,
@@ -65,7 +65,7 @@ impl<'a> StreamApi<'a> {
         Ok(new_assignment(self.request.client.clone(), cx.now.to_date_time(), config, group, cx))
     }
 
-    pub fn update(
+    pub(super) fn update(
         &mut self,
         stream: &str,
         StreamConfigRequest { config, pedantic }: StreamConfigRequest,
@@ -81,7 +81,7 @@ impl<'a> StreamApi<'a> {
     }
 
     /// Proposes a stream's new configuration with the change of peers that it needs.
-    pub fn reconfigure(
+    pub(super) fn reconfigure(
         &mut self,
         old: &StreamAssignment,
         config: StreamConfig,
@@ -105,7 +105,7 @@ impl<'a> StreamApi<'a> {
         Ok(())
     }
 
-    pub fn cancel_move(
+    pub(super) fn cancel_move(
         &mut self,
         account: &str,
         stream: &str,
@@ -119,7 +119,11 @@ impl<'a> StreamApi<'a> {
         Ok(())
     }
 
-    pub fn delete(&mut self, stream: &str, cx: &mut ClusterContext<'_>) -> Result<(), ApiError> {
+    pub(super) fn delete(
+        &mut self,
+        stream: &str,
+        cx: &mut ClusterContext<'_>,
+    ) -> Result<(), ApiError> {
         let mut assignment = (*cx.meta.planned_stream(&self.request.account, stream)?).clone();
         assignment.client.clone_from(&self.request.client);
         cx.propose(Op::RemoveStream(requested_by(assignment, self.request)));
@@ -127,7 +131,7 @@ impl<'a> StreamApi<'a> {
     }
 
     /// `STREAM.PEER.REMOVE` and `STREAM.PEER.EVACUATE`.
-    pub fn remove_peer(
+    pub(super) fn remove_peer(
         &mut self,
         stream: &str,
         peer: Result<String, ApiError>,
@@ -152,7 +156,7 @@ impl<'a> StreamApi<'a> {
     }
 
     /// Places a stream that is to be restored; see [`crate::shard::assets::restore`].
-    pub fn restore(
+    pub(super) fn restore(
         &mut self,
         stream: &str,
         mut config: jetstream::config::StreamConfig,
@@ -222,4 +226,201 @@ fn check_single_replica_is_at_rest(
         return Err(ErrorKind::StreamUpdate.with(text));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::operator::{assert_has, assert_refused, durable};
+    use crate::shard::tests::requests::{at_once, consumer};
+    use crate::shard::tests::script::{error_code, numbers};
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+    use std::time::Duration;
+
+    #[test]
+    fn an_update_takes_effect_and_a_refused_one_changes_nothing() {
+        let mut cluster =
+            TestCluster::with_stream(json!({ "max_msgs": 2, "discard": "new", "placement": {} }));
+        cluster.add_stream(json!({ "name": "OTHER" }));
+        cluster.fill(0..2);
+        assert_refused(&cluster.send("s.a", "", "x"), 10077, "maximum messages");
+        let updated = cluster.update("S", json!({ "subjects": ["t"], "max_msgs": 3 }));
+        assert_has!(updated["config"], { "subjects": ["t"], "max_msgs": 3, "placement": null });
+        assert!(cluster.send_all(&[("s.a", "", "x")]).is_empty());
+        assert_has!(cluster.send("t", "", "2"), { "seq": 3 });
+
+        for (changes, code) in [
+            (json!({ "subjects": ["t..u"] }), 10052),
+            (json!({ "subjects": ["OTHER"] }), 10065),
+            (json!({ "subjects": [], "mirror": { "name": "OTHER" } }), 10055),
+        ] {
+            assert_refused(&cluster.try_update("S", changes), code, "");
+        }
+        assert_eq!(
+            cluster.call_at_once(&[("STREAM.UPDATE.S".to_owned(), json!({ "name": "T" }))]),
+            [10056]
+        );
+        assert_eq!(cluster.info("S")["config"], updated["config"]);
+        assert_eq!(cluster.content("S"), numbers(0..3));
+
+        let placed = cluster.update("S", json!({ "placement": { "cluster": "C" } }));
+        assert_has!(placed["config"], { "placement": { "cluster": "C" } });
+        assert_has!(cluster.update("S", json!({ "placement": {} }))["config"], { "placement": null });
+    }
+
+    #[test]
+    fn the_meta_leader_refuses_invalid_configurations() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_stream(
+            json!({ "name": "ONE", "sources": [{ "name": "DECOY" }, { "name": "TWO" }] }),
+        );
+        cluster.add_stream(json!({ "name": "DECOY", "sources": [{ "name": "MISSING" }] }));
+        cluster.add_stream(json!({ "name": "TWO", "sources": [{ "name": "T" }] }));
+        let own_api = json!({ "name": "S", "external": { "api": "$JS.API", "deliver": "here" } });
+        for (config, code, part) in [
+            (
+                json!({ "name": "T", "num_replicas": 3, "persist_mode": "async" }),
+                10052,
+                "on replicated streams",
+            ),
+            (
+                json!({ "name": "T", "allow_rollup_hdrs": true, "deny_purge": true }),
+                10052,
+                "purge permission",
+            ),
+            (json!({ "name": "T", "sources": [{ "name": "ONE" }] }), 10052, "detected cycle"),
+            (json!({ "name": "T", "mirror": own_api }), 10021, "must not overlap"),
+            (json!({ "name": "T", "sources": [own_api] }), 10021, "must not overlap"),
+            (json!({ "name": "usr/bin" }), 10128, ""),
+            (json!({ "name": "usr\\bin" }), 10128, ""),
+        ] {
+            assert_refused(&cluster.try_stream(config), code, part);
+        }
+        for (config, code) in [
+            (durable("a/b", json!({})), 10127),
+            (durable("a\\b", json!({})), 10127),
+            (durable("d", json!({ "deliver_subject": "d", "flow_control": true })), 10108),
+        ] {
+            assert_refused(&cluster.try_consumer("S", config), code, "");
+        }
+        cluster.add_consumer(json!({ "max_waiting": 10 }));
+        assert_refused(
+            &cluster.try_update("S.c", json!({ "max_waiting": 1 })),
+            10012,
+            "can not be updated",
+        );
+    }
+
+    #[test]
+    fn the_meta_leader_refuses_what_a_single_server_refuses_and_assigns_nothing() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
+        cluster.add_consumer(json!({ "filter_subject": "s.a" }));
+        let per_subject =
+            json!({ "name": "T", "discard_new_per_subject": true, "num_replicas": 3 });
+        let mut discards_new = per_subject.clone();
+        discards_new["discard"] = json!("new");
+        let from_one = json!({ "filter_subject": "s.b", "deliver_policy": "by_start_sequence", "opt_start_seq": 1 });
+        for (call, body, code) in [
+            ("STREAM.CREATE.T", json!({ "name": "T", "num_replicas": -1 }), 10133),
+            ("STREAM.UPDATE.S", cluster.edited("S", json!({ "num_replicas": -11 })), 10133),
+            ("CONSUMER.CREATE.S.d", consumer("d", json!({ "num_replicas": -1 })), 10133),
+            ("CONSUMER.CREATE.S.c", consumer("c", json!({ "num_replicas": -11 })), 10133),
+            ("CONSUMER.CREATE.S.d", consumer("d", json!({ "num_replicas": 1 })), 10134),
+            ("CONSUMER.CREATE.S.d", consumer("d", json!({ "num_replicas": 4 })), 10126),
+            ("CONSUMER.CREATE.S.d", consumer("d", from_one), 10101),
+            ("STREAM.CREATE.T", per_subject, 10052),
+            ("STREAM.CREATE.T", discards_new, 10052),
+            ("STREAM.RESTORE.S", json!({ "config": {} }), 10130),
+            ("STREAM.RESTORE.T", json!({ "config": { "name": "OTHER" } }), 10056),
+        ] {
+            assert_eq!(error_code(&cluster.call(call, body.clone())), code, "{call} {body}");
+        }
+        assert!(
+            (0..3).all(|server| cluster.meta_of(server).meta.assignments().counts("A") == (1, 1))
+        );
+        let of_system = cluster.administer("STREAM.CREATE.T", r#"{"name":"T"}"#);
+        assert_eq!(of_system.iter().map(error_code).collect::<Vec<_>>(), [10039]);
+    }
+
+    #[test]
+    fn requests_are_judged_with_the_proposals_in_flight() {
+        let mut cluster = TestCluster::with_stream(json!({ "max_consumers": 2 }));
+        cluster.add_consumer(json!({}));
+        cluster.add_stream(json!({ "name": "GONE" }));
+        let leader = cluster.leading("");
+        let requests = [
+            ("CONSUMER.CREATE.S.c", consumer("c", json!({ "description": "updated" })), 0),
+            ("CONSUMER.CREATE.S.d", consumer("d", json!({})), 0),
+            ("CONSUMER.CREATE.S.e", consumer("e", json!({})), 10026),
+            ("STREAM.UPDATE.S", cluster.edited("S", json!({ "sealed": true })), 0),
+            ("STREAM.UPDATE.S", cluster.edited("S", json!({})), 10052),
+            ("STREAM.CREATE.T", json!({ "name": "T" }), 0),
+            // It exists once it is committed.
+            ("STREAM.INFO.T", Value::Null, 10059),
+            (
+                "CONSUMER.CREATE.T.c",
+                json!({ "stream_name": "T", "config": { "durable_name": "c" } }),
+                0,
+            ),
+            ("CONSUMER.INFO.T.c", Value::Null, 10059),
+            ("STREAM.DELETE.GONE", Value::Null, 0),
+            ("CONSUMER.CREATE.GONE", json!({ "stream_name": "GONE", "config": {} }), 10059),
+        ];
+        (1..3).for_each(|n| cluster.kill((leader + n) % 3, false));
+        let responses =
+            at_once(&mut cluster, &requests.clone().map(|(call, body, _)| (call.to_owned(), body)));
+        for ((call, _, code), response) in requests.iter().zip(responses) {
+            assert!(
+                error_code(&response) == *code && response.is_null() == (*code == 0),
+                "{call}: {response}"
+            );
+        }
+        // The snapshot of a clean stop has what is committed, and the log the rest.
+        cluster.stop(leader);
+        cluster.start(leader);
+        cluster.start((leader + 1) % 3);
+        cluster.leading("");
+        cluster.start((leader + 2) % 3);
+        cluster.converge();
+        assert_eq!(cluster.api(0, "STREAM.NAMES", "")["streams"], json!(["S", "T"]));
+        assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["consumers"], json!(["c", "d"]));
+        assert_eq!(cluster.info_of("S.c")["config"]["description"], "updated");
+        assert_eq!(cluster.info_of("S")["config"]["sealed"], true);
+        assert_eq!(cluster.info_of("T.c")["name"], "c");
+    }
+
+    #[test]
+    fn of_two_clients_that_create_a_stream_with_different_replicas_one_wins() {
+        let mut cluster = TestCluster::new(3);
+        cluster.transit().delay = Duration::from_millis(5);
+        for (n, counts) in [[1, 2], [3, 1], [2, 1], [1, 3]].into_iter().enumerate() {
+            let name = format!("T{n}");
+            let create = |count| {
+                (format!("STREAM.CREATE.{name}"), json!({ "name": name, "num_replicas": count }))
+            };
+            let codes: Vec<u64> =
+                at_once(&mut cluster, &counts.map(create)).iter().map(error_code).collect();
+            assert!(codes == [0, 10058] || codes == [10058, 0], "{codes:?}");
+            let count = counts[usize::from(codes[0] != 0)];
+            assert_eq!((cluster.extent(&name)[0], cluster.peers(&name).len()), (0, count));
+        }
+    }
+
+    #[test]
+    fn creating_a_stream_again_changes_nothing_whoever_leads() {
+        let config = json!({ "sources": [{ "name": "O", "filter_subject": "o.>" }] });
+        let mut cluster = TestCluster::with_stream(config.clone());
+        cluster.fill(0..3);
+        let (created, group) = (cluster.info_of("S")["created"].take(), cluster.assigned("S").name);
+        for server in 0..3 {
+            cluster.hand_over("S", server);
+            cluster.add_stream(config.clone());
+            assert_eq!(
+                (&cluster.info_of("S")["created"], &cluster.assigned("S").name),
+                (&created, &group)
+            );
+        }
+        assert_eq!(cluster.content("S"), numbers(0..3));
+    }
 }

@@ -25,7 +25,7 @@ use crate::meta::group::Group;
 use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use crate::shard::monitor::peer_changes;
+use crate::shard::monitor::log::ClusterLog;
 use crate::shard::replica::reads::{Reads, is_strong};
 use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::config::{RetentionPolicy, StorageType};
@@ -99,25 +99,25 @@ pub(crate) struct Hosting {
 }
 
 impl Hosting {
-    pub fn failures(&self) -> &Failures {
+    pub(crate) fn failures(&self) -> &Failures {
         &self.failures
     }
 
-    pub fn orphans(&self) -> &Orphans {
+    pub(crate) fn orphans(&self) -> &Orphans {
         &self.orphans
     }
 
-    pub fn orphans_mut(&mut self) -> &mut Orphans {
+    pub(crate) fn orphans_mut(&mut self) -> &mut Orphans {
         &mut self.orphans
     }
 
     /// Completes the restores whose archives have ended.
-    pub fn follow_restores(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn follow_restores(&mut self, cx: &mut ClusterContext<'_>) {
         self.restores.follow(&mut self.failures, cx);
     }
 
     /// Forgets what has followed from the assignments of a meta group that this server has left.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         let Hosting { mut failures, restores, .. } = std::mem::take(self);
         failures.reset_backoff();
         *self = Hosting { failures, restores, ..Hosting::default() };
@@ -126,7 +126,7 @@ impl Hosting {
     /// Carries out a bounded number of queued changes. `is_settling` is for [`Replicas::reassign`].
     ///
     /// [`Replicas::reassign`]: crate::shard::replica::Replicas::reassign
-    pub fn host_queued(
+    pub(crate) fn host_queued(
         &mut self,
         is_settling: bool,
         assets: &mut Assets,
@@ -199,12 +199,12 @@ impl Hosting {
     }
 
     /// Puts changes that need not wait any longer back in front of the queue.
-    pub fn retry_blocked(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_blocked(&mut self, cx: &mut ClusterContext<'_>) {
         cx.changes.blocked_streams().into_iter().for_each(|stream| self.unblock(stream, cx));
     }
 
     /// The same for one stream.
-    pub fn retry_stream(&mut self, account: &str, name: &str, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_stream(&mut self, account: &str, name: &str, cx: &mut ClusterContext<'_>) {
         if cx.changes.is_blocked(account, name) {
             self.unblock(asset(account, name, None), cx);
         } else if !cx.changes.has_queued() {
@@ -214,7 +214,7 @@ impl Hosting {
     }
 
     /// The same after a job for the stream or one of its consumers has failed.
-    pub fn job_failed(
+    pub(crate) fn job_failed(
         &mut self,
         stream: &StreamKey,
         consumer: Option<&str>,
@@ -240,7 +240,7 @@ impl Hosting {
     }
 
     /// Queues the streams again whose assignments have failed, or those of their consumers.
-    pub fn retry_failures(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_failures(&mut self, cx: &mut ClusterContext<'_>) {
         for Asset { account, stream, .. } in self.failures.take_due(cx.time) {
             // A restore that has failed must not come back as an empty stream.
             let assigned = cx.meta.assignments().stream(&account, &stream);
@@ -262,7 +262,7 @@ impl Hosting {
     }
 
     /// Starts the streams of newly loaded accounts, and stops the groups of removed accounts.
-    pub fn tick_accounts(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_accounts(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let accounts = self.accounts.iter();
         let gone: Vec<String> =
             accounts.filter(|name| !cx.engine.has_streams(name)).cloned().collect();
@@ -428,7 +428,7 @@ impl Hosting {
                 let (id, is_new) = ready!(hosted)?;
                 let is_restart = attempt.is_starting && created.to_timestamp() < cx.since;
                 if is_new && !is_replica && is_restart {
-                    peer_changes::log_recreated(new, &cx.settings.server_name, cx.out);
+                    ClusterLog::new(cx.nodes, cx.out).recreated(new, &cx.settings.server_name);
                 }
                 if !is_new && !is_replica {
                     let assigned = cx.meta.assignments().stream(account, new.name());
@@ -820,3 +820,6 @@ fn unreplayed_log(
     let group = Group { name, desired: Some(Box::default()), scale_up: false, ..assigned.clone() };
     has_log(&group, cx).then_some(group)
 }
+
+#[cfg(test)]
+mod tests;

@@ -41,63 +41,63 @@ pub(crate) struct ChangeQueue {
 }
 
 impl ChangeQueue {
-    pub fn extend(&mut self, changes: Vec<Change>, origin: Origin) {
+    pub(crate) fn extend(&mut self, changes: Vec<Change>, origin: Origin) {
         self.queued.extend(changes.into_iter().map(|change| (change, origin)));
     }
 
-    pub fn has_queued(&self) -> bool {
+    pub(crate) fn has_queued(&self) -> bool {
         !self.queued.is_empty() || !self.reopening.is_empty()
     }
 
     /// Takes the next change.
-    pub fn pop(&mut self) -> Option<(Change, Origin)> {
+    pub(crate) fn pop(&mut self) -> Option<(Change, Origin)> {
         self.queued.pop_front()
     }
 
-    pub fn has_blocked(&self) -> bool {
+    pub(crate) fn has_blocked(&self) -> bool {
         !self.blocked.is_empty()
     }
 
     /// Whether changes of a stream or of its consumers wait.
-    pub fn is_blocked(&self, account: &str, stream: &str) -> bool {
+    pub(crate) fn is_blocked(&self, account: &str, stream: &str) -> bool {
         self.has_blocked() && self.blocked.contains_key(&asset(account, stream, None))
     }
 
     /// Lets a change wait, behind those of its stream that wait already.
-    pub fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
+    pub(crate) fn block(&mut self, stream: Asset, change: Change, origin: Origin, now: Time) {
         let new = || Blocked { since: now, changes: VecDeque::new() };
         self.blocked.entry(stream).or_insert_with(new).changes.push_back((change, origin));
     }
 
     /// The streams whose changes wait.
-    pub fn blocked_streams(&self) -> Vec<Asset> {
+    pub(crate) fn blocked_streams(&self) -> Vec<Asset> {
         self.blocked.keys().cloned().collect()
     }
 
     /// The change that the others of a stream wait behind, and since when.
-    pub fn first_blocked(&self, stream: &Asset) -> Option<(Change, Time)> {
+    pub(crate) fn first_blocked(&self, stream: &Asset) -> Option<(Change, Time)> {
         let blocked = self.blocked.get(stream)?;
         Some((blocked.changes.front()?.0.clone(), blocked.since))
     }
 
     /// Puts the waiting changes of a stream back in front of the queue.
-    pub fn unblock(&mut self, stream: &Asset) {
+    pub(crate) fn unblock(&mut self, stream: &Asset) {
         let changes = self.blocked.remove(stream).into_iter().flat_map(|blocked| blocked.changes);
         changes.rev().for_each(|change| self.queued.push_front(change));
     }
 
     /// Sets the change of a consumer aside until its stream's replica can be read.
-    pub fn defer(&mut self, stream: Asset, consumer: &str, change: Change, origin: Origin) {
+    pub(crate) fn defer(&mut self, stream: Asset, consumer: &str, change: Change, origin: Origin) {
         self.deferred.entry(stream).or_default().insert(consumer.to_owned(), (change, origin));
     }
 
     /// Drops such a change. Returns whether there was one.
-    pub fn drop_deferred(&mut self, stream: &Asset, consumer: &str) -> bool {
+    pub(crate) fn drop_deferred(&mut self, stream: &Asset, consumer: &str) -> bool {
         self.deferred.get_mut(stream).and_then(|it| it.remove(consumer)).is_some()
     }
 
     /// Puts the deferred changes of a stream's consumers before all later ones.
-    pub fn resume_deferred(&mut self, account: &str, stream: &str) {
+    pub(crate) fn resume_deferred(&mut self, account: &str, stream: &str) {
         let stream = asset(account, stream, None);
         let Some(deferred) = self.deferred.remove(&stream) else { return };
         let blocked = self.blocked.get_mut(&stream).map(|blocked| &mut blocked.changes);
@@ -106,11 +106,11 @@ impl ChangeQueue {
     }
 
     /// Queues the consumers that an unreplicated stream must open before it starts.
-    pub fn push_reopening(&mut self, stream: StreamId, consumers: VecDeque<Change>) {
+    pub(crate) fn push_reopening(&mut self, stream: StreamId, consumers: VecDeque<Change>) {
         self.reopening.push_back((stream, consumers));
     }
 
-    pub fn pop_reopening(&mut self) -> Option<(StreamId, VecDeque<Change>)> {
+    pub(crate) fn pop_reopening(&mut self) -> Option<(StreamId, VecDeque<Change>)> {
         self.reopening.pop_front()
     }
 }

@@ -63,15 +63,15 @@ pub(crate) fn subjects(own: PeerId) -> String {
 }
 
 impl Confirmations {
-    pub fn waits(&self) -> bool {
+    pub(crate) fn waits(&self) -> bool {
         !self.0.is_empty()
     }
-    pub fn keys(&self) -> Vec<Key> {
+    pub(crate) fn keys(&self) -> Vec<Key> {
         self.0.keys().copied().collect()
     }
 
     /// Asks again. Returns the client's reply if it cannot be confirmed any more.
-    pub fn retry(
+    pub(crate) fn retry(
         &mut self,
         key: Key,
         replicas: &Replicas,
@@ -84,7 +84,7 @@ impl Confirmations {
     }
 
     /// Holds a reply back if it needs a confirmation. Returns whether it did.
-    pub fn hold(
+    pub(crate) fn hold(
         &mut self,
         asset: &Asset,
         local: AssetId,
@@ -111,7 +111,7 @@ impl Confirmations {
 
     /// Whether a new consumer's leader must not propose its start yet. Followers take the commit for
     /// the sign that the client has its reply.
-    pub fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
+    pub(crate) fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
         let mut waiting = self.0.values();
         engine.consumer(consumer).is_some_and(|entry| {
             !entry.has_start()
@@ -120,7 +120,7 @@ impl Confirmations {
     }
 
     /// Handles a question or a reply. Returns the client's reply that is confirmed now.
-    pub fn on_message(
+    pub(crate) fn on_message(
         &mut self,
         subject: &str,
         message: &Incoming,
@@ -173,4 +173,66 @@ fn fingerprint(account: &str, stream: &str, name: &str, cx: &ClusterContext<'_>)
     let config = &assigned.consumer.config;
     let facts = json!([assigned.created, config.filter_subject, *config.filter_subjects]);
     Some(xxh64(facts.to_string().as_bytes(), 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::script::error_code;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::json;
+    use std::time::Duration;
+
+    #[test]
+    fn a_creation_gets_its_reply_when_the_leader_fails_while_it_awaits_the_streams_leader() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        let server = cluster.leading("");
+        cluster.hand_over("S", server);
+        cluster.drop_messages("$JSC.KNOWS.", None);
+        let inbox = cluster.subscribe(server, "created");
+        // A consumer that the stream's leader leads too needs no confirmation.
+        let held = (0..20).find(|n| {
+            let config = json!({ "durable_name": format!("c{n}"), "ack_policy": "explicit" });
+            let request = json!({ "stream_name": "S", "config": config }).to_string();
+            cluster.publish(
+                server,
+                &format!("$JS.API.CONSUMER.CREATE.S.c{n}"),
+                "created",
+                "",
+                &request,
+            );
+            cluster.seconds(2);
+            cluster.take(inbox).is_empty()
+        });
+        let leader = cluster.elected(&format!("S.c{}", held.expect("a held reply")));
+        cluster.kill(leader.expect("a leader"), false);
+        cluster.drop_nothing();
+        cluster.seconds(4);
+        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
+    }
+
+    #[test]
+    fn an_interest_stream_keeps_the_first_message_for_a_consumer_that_its_leader_hears_of_late() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        let late = (cluster.leading("") + 1) % 3;
+        cluster.make_leader("S", late);
+        cluster.seconds(2);
+        cluster.drop_messages("_meta_", Some(late));
+        let inbox = cluster.subscribe(0, "created");
+        let request = json!({ "stream_name": "S", "config": { "durable_name": "c", "ack_policy": "explicit" } });
+        cluster.publish(0, "$JS.API.CONSUMER.CREATE.S.c", "created", "", &request.to_string());
+        for tenths in 0.. {
+            cluster.run_for(Duration::from_millis(100));
+            if !cluster.take(inbox).is_empty() {
+                break;
+            }
+            assert!(tenths < 100, "no answer\n{}", cluster.log());
+            if tenths == 10 {
+                cluster.drop_nothing();
+            }
+        }
+        assert_eq!(cluster.send("s.a", "", "first")["seq"], 1);
+        cluster.drop_nothing();
+        assert_eq!(cluster.content("S"), ["first"]);
+    }
 }

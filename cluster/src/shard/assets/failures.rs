@@ -27,16 +27,16 @@ pub(crate) struct Failures {
 
 impl Failures {
     /// Why an assignment could not be carried out.
-    pub fn get(&self, asset: &Asset) -> Option<&str> {
+    pub(crate) fn get(&self, asset: &Asset) -> Option<&str> {
         self.reasons.get(asset).map(String::as_str)
     }
 
-    pub fn record(&mut self, asset: Asset, reason: String) {
+    pub(crate) fn record(&mut self, asset: Asset, reason: String) {
         self.reasons.insert(asset, reason);
     }
 
     /// Logs a failure, and reports it to the meta leader if a client waits.
-    pub fn report(
+    pub(crate) fn report(
         &mut self,
         asset: &Asset,
         error: ApiError,
@@ -63,22 +63,22 @@ impl Failures {
     }
 
     /// Clears the failure of an assignment that is replaced, and returns it.
-    pub fn forget(&mut self, asset: &Asset) -> Option<String> {
+    pub(crate) fn forget(&mut self, asset: &Asset) -> Option<String> {
         self.reasons.remove(asset)
     }
 
     /// Clears the failures of a stream that is removed, and of its consumers.
-    pub fn forget_stream(&mut self, account: &str, stream: &str) {
+    pub(crate) fn forget_stream(&mut self, account: &str, stream: &str) {
         self.reasons.retain(|failed, _| failed.account != account || failed.stream != stream);
     }
 
     /// Starts again with the shortest wait.
-    pub fn reset_backoff(&mut self) {
+    pub(crate) fn reset_backoff(&mut self) {
         self.retry = None;
     }
 
     /// The streams to try again now, for their own failures or those of their consumers.
-    pub fn take_due(&mut self, now: Time) -> BTreeSet<Asset> {
+    pub(crate) fn take_due(&mut self, now: Time) -> BTreeSet<Asset> {
         if self.reasons.is_empty() {
             self.reset_backoff();
             return BTreeSet::new();

@@ -67,7 +67,7 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    pub fn new(settings: &Settings) -> Leadership {
+    pub(crate) fn new(settings: &Settings) -> Leadership {
         Leadership {
             is_lame_duck: false,
             unchecked: BTreeSet::new(),
@@ -80,12 +80,12 @@ impl Leadership {
         }
     }
 
-    pub fn is_meta_observer(&self) -> bool {
+    pub(crate) fn is_meta_observer(&self) -> bool {
         self.is_meta_observer
     }
 
     /// Schedules leader balancing, because a server has joined that leads nothing yet.
-    pub fn balance_soon(&mut self, now: Time) {
+    pub(crate) fn balance_soon(&mut self, now: Time) {
         let from = now + BALANCE_AFTER;
         self.balancing = Some(Balancing {
             from,
@@ -96,17 +96,22 @@ impl Leadership {
     }
 
     /// Sets whether this server extends its hub's domain. Returns whether that is a change.
-    pub fn set_meta_observer(&mut self, observes: bool) -> bool {
+    pub(crate) fn set_meta_observer(&mut self, observes: bool) -> bool {
         std::mem::replace(&mut self.is_meta_observer, observes) != observes
     }
 
     /// Whether [`Leadership::check_observed`] has something to do.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.unchecked.is_empty() || (!self.pending.is_empty() && self.allowed_transfers > 0)
     }
 
     /// Whether this server must not lead a group.
-    pub fn must_observe(&self, id: GroupId, assets: &Assets, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn must_observe(
+        &self,
+        id: GroupId,
+        assets: &Assets,
+        cx: &ClusterContext<'_>,
+    ) -> bool {
         let account = assets.registry().get(id).map(|group| &group.asset.account);
         self.is_lame_duck
             || (id == cx.meta.id() && self.is_meta_observer)
@@ -114,7 +119,7 @@ impl Leadership {
     }
 
     /// Makes this server an observer of a group, if it has to be one.
-    pub fn apply_observer_rules(
+    pub(crate) fn apply_observer_rules(
         &self,
         id: GroupId,
         assets: &mut Assets,
@@ -129,7 +134,11 @@ impl Leadership {
 
     /// Transfers leadership of all groups, and stops campaigning. The replicas keep running and count towards quorums.
     /// Returns whether some groups are left for the next turn; see also [`FIRST_TRANSFERS`].
-    pub fn enter_lame_duck(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) -> bool {
+    pub(crate) fn enter_lame_duck(
+        &mut self,
+        assets: &mut Assets,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
         if !std::mem::replace(&mut self.is_lame_duck, true) {
             self.unchecked = assets.registry().iter().map(|(id, _)| id).collect();
         }
@@ -139,7 +148,11 @@ impl Leadership {
     }
 
     /// Makes the next groups follow a change of [`Leadership::must_observe`]. Returns [`Leadership::has_work`].
-    pub fn check_observed(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) -> bool {
+    pub(crate) fn check_observed(
+        &mut self,
+        assets: &mut Assets,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
         let mut served = 0;
         while self.has_work() && !is_over_after(served, cx.out) {
             served += 1;
@@ -167,7 +180,7 @@ impl Leadership {
     }
 
     /// Keeps this server from leading the groups of an account, or lets it again (`jetstream_cluster_migrate`).
-    pub fn observe_account(
+    pub(crate) fn observe_account(
         &mut self,
         account: &str,
         delay: Option<Time>,
@@ -186,8 +199,8 @@ impl Leadership {
         }
     }
 
-    pub fn tick_observers(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
-        if !cx.groups.has_backlog() {
+    pub(crate) fn tick_observers(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+        if !cx.groups.work().has_backlog() {
             self.allowed_transfers =
                 FIRST_TRANSFERS.min(self.allowed_transfers + TRANSFERS_PER_TICK);
         }
@@ -216,7 +229,7 @@ impl Leadership {
 
     /// Hands groups over to the peer that leads the fewest of the groups that it shares with this server. Only groups
     /// with clients count and move: an idle leader costs nothing.
-    pub fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_balance(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         self.balancing.take_if(|balancing| balancing.until <= now);
         let Some(balancing) = self.balancing.as_mut().filter(|it| it.count_due <= now) else {
@@ -279,7 +292,7 @@ impl Leadership {
 }
 
 /// The member that a request to step down asks for.
-pub fn requested_successor(
+pub(crate) fn requested_successor(
     id: GroupId,
     placement: &Placement,
     cx: &mut ClusterContext<'_>,
@@ -320,4 +333,172 @@ pub(super) fn best_successor(id: GroupId, cx: &mut ClusterContext<'_>) -> Option
         .iter()
         .min_by_key(|found| (!cx.nodes.is_online(found.peer), is_far(found.peer), found.lag));
     best.map(|found| found.peer)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::large_streams::{CONSUMERS, crowded};
+    use crate::shard::tests::moves::with_messages;
+    use crate::shard::tests::operator::assert_has;
+    use crate::shard::tests::quiescence::{led_by, name, unused};
+    use crate::shard::tests::sharding::with_streams;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::json;
+    use std::time::Duration;
+
+    #[test]
+    fn a_server_in_lame_duck_mode_gets_no_new_streams_and_leads_nothing() {
+        let mut cluster = with_messages(TestCluster::new(3), json!({}));
+        let leader = cluster.leading("");
+        cluster.drain(leader);
+        for n in 0..6 {
+            let name = format!("T{n}");
+            cluster.add_stream(json!({ "name": name, "num_replicas": 1 }));
+            assert_ne!(cluster.peers(&name), [leader]);
+        }
+        // With two observers, only the third server can be elected.
+        let next = cluster.leading("");
+        cluster.drain(next);
+        assert_eq!(["", "S", "S.c"].map(|asset| cluster.leading(asset)), [3 - leader - next; 3]);
+    }
+
+    #[test]
+    fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
+        let mut servers = TestCluster::with_stream(json!({ "num_replicas": 2 }));
+        servers.add_consumer(json!({}));
+        let cut = servers.leader("S.c");
+        servers.inside(cut, "S", |cluster, cx| {
+            cluster.leadership.observe_account(
+                "A",
+                Some(Duration::from_secs(5)),
+                &mut cluster.assets,
+                cx,
+            )
+        });
+        servers.seconds(4);
+        assert_eq!(servers.leader("S.c"), cut);
+        for _ in 0..3 {
+            servers.seconds(2);
+            servers.settled("S.c");
+            assert_ne!(servers.leader("S.c"), cut);
+            servers.step_down("S.c");
+        }
+        servers.inside(cut, "S", |cluster, cx| {
+            cluster.leadership.observe_account("A", None, &mut cluster.assets, cx)
+        });
+        servers.settled("S.c");
+        servers.make_leader("S.c", cut);
+    }
+
+    #[test]
+    fn a_lame_duck_hands_its_groups_over_in_parts() {
+        let mut cluster = crowded(3);
+        cluster.shorten_turns();
+        let led = |cluster: &TestCluster, server| {
+            let clusters =
+                cluster.shards(server).iter().filter_map(|shard| shard.cluster.as_deref());
+            let led = clusters.map(|it| {
+                let (replicas, services) = (it.state.assets.replicas(), &it.services);
+                let leader = |id| services.groups.raft(id).and_then(|raft| raft.leader());
+                let consumers =
+                    replicas.groups().into_iter().filter(|id| replicas.consumer(*id).is_some());
+                consumers.filter(|id| leader(*id) == Some(services.own)).count()
+            });
+            led.sum::<usize>()
+        };
+        let duck = (0..3).max_by_key(|server| led(&cluster, *server)).expect("a server");
+        let before = led(&cluster, duck);
+        cluster.drive_all(duck, |member, now, out| _ = member.enter_lame_duck(now, out));
+        assert!(led(&cluster, duck) + 2 >= before);
+        cluster.seconds(2);
+        assert_eq!((led(&cluster, duck), (0..3).map(|it| led(&cluster, it)).sum()), (0, CONSUMERS));
+    }
+
+    #[test]
+    fn a_step_down_hands_over_to_a_peer_that_fits_its_placement() {
+        let mut cluster = TestCluster::super_cluster(&[3, 2]);
+        cluster.add_stream(json!({ "retention": "interest" }));
+        cluster.add_consumer(json!({}));
+        for (asset, call) in
+            [("S", "STREAM.LEADER.STEPDOWN.S"), ("S.c", "CONSUMER.LEADER.STEPDOWN.S.c")]
+        {
+            cluster.make_leader(asset, 0);
+            for placement in [
+                json!({ "cluster": "unknown" }),
+                json!({ "cluster": "C1" }),
+                json!({ "preferred": "unknown" }),
+                json!({ "preferred": "s0" }),
+                json!({ "tags": ["unknown"] }),
+                json!({ "tags": ["s1", "s2"] }),
+            ] {
+                assert_has!(cluster.call(call, json!({ "placement": placement })), { "error": { "code": 400, "err_code": 10005 } });
+            }
+            for (placement, successors) in [
+                (json!({ "tags": ["s1"] }), 1..2),
+                (json!({ "tags": ["s2", "C0"] }), 2..3),
+                (json!({ "cluster": "C0", "tags": ["s0"] }), 0..1),
+                (json!({ "cluster": "C0" }), 1..3),
+            ] {
+                cluster.call_ok(call, json!({ "placement": placement }));
+                cluster.seconds(1);
+                assert!(successors.contains(&cluster.leader(asset)), "{placement}");
+            }
+        }
+    }
+
+    /// No shard leads three groups more than a peer, yet the server does.
+    #[test]
+    fn leaders_spread_by_the_surplus_of_all_shards() {
+        let mut cluster = with_streams([16; 3], 6, 3);
+        cluster.stop(2);
+        // Simulated servers keep their ids. A real one comes back with a new id, which starts the balancing.
+        let earlier =
+            json!({ "server": { "name": "s2", "id": "OLD", "cluster": "C", "flags": 1 } });
+        cluster.publish_as_system(0, "$SYS.SERVER.OLD.STATSZ", "", earlier.to_string().as_bytes());
+        cluster.seconds(12);
+        cluster.start(2);
+        cluster.seconds(30);
+        let led = |server| {
+            let counts = cluster.shards(server).iter().map(|shard| shard.leader_counts());
+            counts.map(|(streams, consumers)| streams + consumers).sum::<usize>()
+        };
+        assert!((0..3).all(|server| (3..=5).contains(&led(server))), "{:?}", [0, 1, 2].map(led));
+    }
+
+    #[test]
+    fn lame_duck_mode_transfers_quiescent_groups_a_few_at_a_time_and_those_in_use_first() {
+        let mut cluster = unused(30);
+        cluster.pull("c29", json!({ "batch": 1, "expires": 60_000_000_000_u64 }));
+        cluster.seconds(1);
+        cluster.drain(0);
+        assert!((10..=16).contains(&led_by(&cluster, 0, 30)), "{}", led_by(&cluster, 0, 30));
+        assert_ne!(cluster.leading(&name(29)), 0);
+        cluster.wait_until("all transfers", |cluster| led_by(cluster, 0, 30) == 0);
+    }
+
+    #[test]
+    fn the_groups_that_a_stop_leaves_behind_elect_their_leaders() {
+        let mut cluster = unused(30);
+        cluster.stop(0);
+        cluster
+            .wait_until("leaders", |cluster| led_by(cluster, 1, 30) + led_by(cluster, 2, 30) == 30);
+    }
+
+    #[test]
+    fn only_consumers_in_use_are_handed_to_a_server_that_has_returned() {
+        let mut cluster = unused(24);
+        cluster.stop(2);
+        // A real server comes back with a new id, which starts the balancing.
+        let earlier =
+            json!({ "server": { "name": "s2", "id": "OLD", "cluster": "C", "flags": 1 } });
+        cluster.publish_as_system(0, "$SYS.SERVER.OLD.STATSZ", "", earlier.to_string().as_bytes());
+        cluster.seconds(12);
+        cluster.fill(0..1);
+        (0..12).for_each(|number| assert_eq!(cluster.consume(&format!("c{number}"), 1).len(), 1));
+        cluster.start(2);
+        cluster.seconds(30);
+        assert!(led_by(&cluster, 2, 12) >= 2);
+        assert_eq!(led_by(&cluster, 0, 24) - led_by(&cluster, 0, 12), 12);
+    }
 }

@@ -77,7 +77,7 @@ struct Check {
 }
 
 impl Migrations {
-    pub fn new(random: &mut Random) -> Migrations {
+    pub(crate) fn new(random: &mut Random) -> Migrations {
         let mut inbox = "$JSC.R.".to_owned();
         random.append_name(8, &mut inbox);
         inbox.push('.');
@@ -89,20 +89,20 @@ impl Migrations {
         }
     }
 
-    pub fn subjects(&self, own: PeerId) -> [String; 2] {
+    pub(crate) fn subjects(&self, own: PeerId) -> [String; 2] {
         [format!("{CHECK_PREFIX}{own}"), self.responses()]
     }
 
     /// The subjects on which peers answer this shard.
-    pub fn responses(&self) -> String {
+    pub(crate) fn responses(&self) -> String {
         format!("{}*.*", self.inbox)
     }
 
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    pub fn check_soon(&mut self, id: GroupId, now: Time) {
+    pub(crate) fn check_soon(&mut self, id: GroupId, now: Time) {
         self.schedule(id, now + SOON);
     }
 
@@ -115,7 +115,7 @@ impl Migrations {
         self.due.insert((migration.due, id));
     }
 
-    pub fn forget(&mut self, id: GroupId) {
+    pub(crate) fn forget(&mut self, id: GroupId) {
         self.unprepared.remove(&id);
         if let Some(migration) = self.groups.remove(&id) {
             self.due.remove(&(migration.due, id));
@@ -123,16 +123,16 @@ impl Migrations {
     }
 
     /// What the leader of a group is waiting for.
-    pub fn status(&self, id: GroupId) -> Option<&MigrationStatus> {
+    pub(crate) fn status(&self, id: GroupId) -> Option<&MigrationStatus> {
         self.groups.get(&id)?.status.as_ref()
     }
     /// The prefix of the subjects on which peers answer.
-    pub fn inbox(&self) -> &str {
+    pub(crate) fn inbox(&self) -> &str {
         &self.inbox
     }
 
     /// Handles a peer's reply to a check. `source` is what follows the inbox in its subject.
-    pub fn peer_replied(&mut self, source: &str, payload: &[u8], cx: &ClusterContext<'_>) {
+    pub(crate) fn peer_replied(&mut self, source: &str, payload: &[u8], cx: &ClusterContext<'_>) {
         let response: Value = serde_json::from_slice(payload).unwrap_or_default();
         if let Some((id, peer)) = source.split_once('.')
             && let (Ok(id), Some(peer)) = (id.parse().map(GroupId::new), peer_of(peer))
@@ -148,7 +148,7 @@ impl Migrations {
     }
 
     /// Takes the next step of each group that is due.
-    pub fn tick(
+    pub(crate) fn tick(
         &mut self,
         registry: &Registry,
         replicas: &mut Replicas,
@@ -356,7 +356,7 @@ impl Migrations {
     }
 
     /// Handles the end of a task of [`Migrations::is_durable_without_log`]. After a failure the next check tries again.
-    pub fn end_preparing(&mut self, id: GroupId, is_saved: bool, now: Time) {
+    pub(crate) fn end_preparing(&mut self, id: GroupId, is_saved: bool, now: Time) {
         if let Some(next) = self.unprepared.pop_first() {
             self.schedule(next, now);
         }

@@ -73,7 +73,7 @@ pub(crate) struct Assets {
 }
 
 impl Assets {
-    pub fn new(random: &mut Random) -> Assets {
+    pub(crate) fn new(random: &mut Random) -> Assets {
         Assets {
             registry: Registry::default(),
             replicas: Replicas::default(),
@@ -83,38 +83,38 @@ impl Assets {
         }
     }
 
-    pub fn registry(&self) -> &Registry {
+    pub(crate) fn registry(&self) -> &Registry {
         &self.registry
     }
 
-    pub fn replicas(&self) -> &Replicas {
+    pub(crate) fn replicas(&self) -> &Replicas {
         &self.replicas
     }
 
     /// For the work of the replicas. Groups are joined and left through this type.
-    pub fn replicas_mut(&mut self) -> &mut Replicas {
+    pub(crate) fn replicas_mut(&mut self) -> &mut Replicas {
         &mut self.replicas
     }
 
-    pub fn stream_replica_mut(&mut self, stream: StreamId) -> Option<&mut StreamReplica> {
+    pub(crate) fn stream_replica_mut(&mut self, stream: StreamId) -> Option<&mut StreamReplica> {
         self.replicas.stream_mut(self.replicas.group_id(stream)?)
     }
 
-    pub fn migrations(&self) -> &Migrations {
+    pub(crate) fn migrations(&self) -> &Migrations {
         &self.migrations
     }
 
-    pub fn migrations_mut(&mut self) -> &mut Migrations {
+    pub(crate) fn migrations_mut(&mut self) -> &mut Migrations {
         &mut self.migrations
     }
 
     /// Whether [`Assets::retry_confirmations`] has something to do.
-    pub fn awaits_confirmations(&self) -> bool {
+    pub(crate) fn awaits_confirmations(&self) -> bool {
         self.confirmations.waits()
     }
 
     /// Whether this server leads an asset, or has its only replica.
-    pub fn leads_asset(&self, asset: &Asset, engine: &Shard) -> bool {
+    pub(crate) fn leads_asset(&self, asset: &Asset, engine: &Shard) -> bool {
         let Some(local) = local_id(asset, engine) else { return false };
         self.replicas.group_id(local).is_none_or(|id| {
             self.registry.get(id).is_some_and(|group| group.leads.is_some())
@@ -124,7 +124,7 @@ impl Assets {
 
     /// Whether this server is about to create an asset, has a replica of one whose election is under way,
     /// or has just been elected to lead it.
-    pub fn awaits_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn awaits_leader(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         if local_id(asset, cx.engine).is_none() {
             let changes = &cx.changes;
             return (changes.has_queued() || changes.is_blocked(&asset.account, &asset.stream))
@@ -140,28 +140,28 @@ impl Assets {
     }
 
     /// Whether this server has led an asset that another one leads now.
-    pub fn has_successor(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn has_successor(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         let Some(id) = self.replicas.group_of(asset, cx.engine) else { return false };
         self.registry.get(id).is_some_and(|group| group.has_led)
             && cx.groups.raft(id).and_then(Raft::leader).is_some_and(|leader| leader != cx.own)
     }
 
     /// Whether this server has a replica of an asset whose group has no leader with a quorum.
-    pub fn is_leaderless_member(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn is_leaderless_member(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         let Some(id) = self.replicas.group_of(asset, cx.engine) else { return false };
         (self.registry.is_leaderless(id, cx.time) && !cx.groups.has_failed_log(id))
             || cx.groups.is_isolated_leader(id, cx.time)
     }
 
     /// Whether this server leads an asset, and has no reason to suspect a successor.
-    pub fn serves_reads(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn serves_reads(&self, asset: &Asset, cx: &ClusterContext<'_>) -> bool {
         let is_isolated = |id| cx.groups.is_isolated_leader(id, cx.time);
         self.leads_asset(asset, cx.engine)
             && !self.replicas.group_of(asset, cx.engine).is_some_and(is_isolated)
     }
 
     /// Reports the groups that have lost their quorum.
-    pub fn tick_leaderless(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_leaderless(&mut self, cx: &mut ClusterContext<'_>) {
         for id in self.registry.take_lost_quorums(cx.time, |id| !cx.groups.has_failed_log(id)) {
             let Some(group) = self.registry.get(id) else { continue };
             let text = format!("JetStream cluster {} has NO quorum, stalled", group.asset);
@@ -172,7 +172,7 @@ impl Assets {
     }
 
     /// Joins a stream's group. `is_starting`: it was assigned before this server started.
-    pub fn join_stream(
+    pub(crate) fn join_stream(
         &mut self,
         stream: StreamId,
         new: &StreamAssignment,
@@ -184,7 +184,7 @@ impl Assets {
     }
 
     /// The same for a consumer.
-    pub fn join_consumer(
+    pub(crate) fn join_consumer(
         &mut self,
         consumer: ConsumerId,
         new: &ConsumerAssignment,
@@ -219,7 +219,7 @@ impl Assets {
     }
 
     /// Stops taking part in a group.
-    pub fn stop_group(&mut self, id: GroupId, log: Files, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn stop_group(&mut self, id: GroupId, log: Files, cx: &mut ClusterContext<'_>) {
         let Some(stopped) = self.registry.remove(id) else { return };
         self.replies.take(id);
         self.migrations.forget(id);
@@ -233,7 +233,12 @@ impl Assets {
     }
 
     /// Passes an event of a group to its replica, and follows the group's leadership.
-    pub fn on_event(&mut self, id: GroupId, event: &GroupEvent, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn on_event(
+        &mut self,
+        id: GroupId,
+        event: &GroupEvent,
+        cx: &mut ClusterContext<'_>,
+    ) {
         self.replicas.on_event(id, event.clone(), cx);
         let (Some(group), time) = (self.registry.get(id), cx.time) else { return };
         match *event {
@@ -272,17 +277,17 @@ impl Assets {
     }
 
     /// Proposes what the leaders on this shard have gathered.
-    pub fn propose_changes(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn propose_changes(&mut self, cx: &mut ClusterContext<'_>) {
         self.replicas.propose_changes(|id, engine| self.confirmations.delays_start(id, engine), cx);
     }
 
     /// Takes the next step of each migration that is due.
-    pub fn tick_migrations(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick_migrations(&mut self, cx: &mut ClusterContext<'_>) {
         self.migrations.tick(&self.registry, &mut self.replicas, cx);
     }
 
     /// Serves a request to step down as a group's leader. Does nothing for an asset without a group.
-    pub fn step_down(
+    pub(crate) fn step_down(
         &mut self,
         id: Option<GroupId>,
         StepdownRequest { placement }: StepdownRequest,
@@ -298,7 +303,7 @@ impl Assets {
 
     /// Transfers leadership of a group, if this server leads it. Without a `successor`, prefers a member that is
     /// online, and so not in lame duck mode.
-    pub fn transfer(
+    pub(crate) fn transfer(
         &mut self,
         id: GroupId,
         successor: Option<PeerId>,
@@ -311,13 +316,17 @@ impl Assets {
     }
 
     /// Transfers leadership of a group, and stops campaigning in it.
-    pub fn withdraw(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn withdraw(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         self.transfer(id, None, cx);
         cx.groups.set_observer(id, true, cx.time, cx.out);
     }
 
     /// Leaves a bounded number of the groups of an account that is being removed. Returns whether it had any.
-    pub fn leave_account_groups(&mut self, account: &str, cx: &mut ClusterContext<'_>) -> bool {
+    pub(crate) fn leave_account_groups(
+        &mut self,
+        account: &str,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
         let groups: Vec<GroupId> =
             self.registry.of_account(account).take(GROUPS_PER_TURN).collect();
         for id in &groups {
@@ -327,7 +336,7 @@ impl Assets {
     }
 
     /// Leaves a local asset's group if `group` replaces it or needs no log. Returns whether it left.
-    pub fn leave_replaced_group(
+    pub(crate) fn leave_replaced_group(
         &mut self,
         local: AssetId,
         group: &Group,
@@ -344,7 +353,7 @@ impl Assets {
 
     /// Whether this server answers a request to delete an asset. The asset's leader answers, or the meta leader if no
     /// replica can.
-    pub fn replies_to_removal(
+    pub(crate) fn replies_to_removal(
         &self,
         asset: &Asset,
         group: &Group,
@@ -362,7 +371,7 @@ impl Assets {
     }
 
     /// Deletes the local replica of a stream, if there is one, with those of its consumers.
-    pub fn remove_local_stream(
+    pub(crate) fn remove_local_stream(
         &mut self,
         stream: &Asset,
         reply: Option<&str>,
@@ -370,14 +379,14 @@ impl Assets {
     ) -> Poll<()> {
         ready!(self.leave_stream_groups(stream, Files::Delete, cx));
         let id = cx.engine.hosted(&stream.account, &stream.stream);
-        let requested = reply.map(|reply| ReplyTo { account: &cx.settings.system_account, reply });
+        let requested = reply.map(|reply| ReplyTo::new(&cx.settings.system_account, reply));
         cx.engine.remove_hosted_stream(id, requested, cx.now, cx.out);
         Poll::Ready(())
     }
 
     /// Leaves a bounded number of the groups of a stream's consumers, and last the stream's own. Pending while some
     /// are left.
-    pub fn leave_stream_groups(
+    pub(crate) fn leave_stream_groups(
         &mut self,
         stream: &Asset,
         logs: Files,
@@ -397,7 +406,7 @@ impl Assets {
     }
 
     /// Stops a stream that needs a newer server, and leaves its files alone.
-    pub fn take_offline(
+    pub(crate) fn take_offline(
         &mut self,
         stream: &Asset,
         reason: &str,
@@ -410,7 +419,7 @@ impl Assets {
 
     /// Takes the next step to stop a stream and its consumers. Their stores stay; `logs` says whether their RAFT logs
     /// do. Pending until the files are closed.
-    pub fn unload_stream(
+    pub(crate) fn unload_stream(
         &mut self,
         stream: &Asset,
         logs: Files,
@@ -425,7 +434,7 @@ impl Assets {
     }
 
     /// Deletes the local replica of a consumer, if there is one.
-    pub fn remove_local_consumer(
+    pub(crate) fn remove_local_consumer(
         &mut self,
         consumer: &Asset,
         reply: Option<&str>,
@@ -435,7 +444,7 @@ impl Assets {
             self.stop_group(id, Files::Delete, cx);
         }
         let id = local_id(consumer, cx.engine).and_then(AssetId::consumer);
-        let requested = reply.map(|reply| ReplyTo { account: &cx.settings.system_account, reply });
+        let requested = reply.map(|reply| ReplyTo::new(&cx.settings.system_account, reply));
         cx.engine.remove_hosted_consumer(id, requested, cx.now, cx.out);
     }
 }
@@ -451,5 +460,73 @@ fn seed_consumer_log(id: GroupId, local: ConsumerId, term: Term, cx: &mut Cluste
         // If the leadership has ended already, the state is proposed with the next one.
         cx.groups
             .call(id, time, cx.out, |raft, effects| raft.propose(term, [entry], time, effects));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    #[test]
+    fn deleted_assets_leave_no_group_log_subscription_or_reservation() {
+        let mut servers = TestCluster::new(3);
+        let traces = |servers: &TestCluster| {
+            let of = |server| {
+                let (member, cluster) = (servers.running(server), servers.replicas_of(server));
+                let reserved =
+                    member.engine().usage().reserved.get(jetstream::config::StorageType::File);
+                let groups = cluster.count() + cluster.groups().len();
+                (
+                    servers.subjects_of(server, true),
+                    servers.subjects_of(server, false),
+                    servers.stored_logs(server),
+                    groups,
+                    reserved,
+                )
+            };
+            [0, 1, 2].map(of)
+        };
+        let (empty, mut names) = (traces(&servers), std::collections::BTreeSet::new());
+        for (replicas, storage) in [(3, "file"), (3, "file"), (3, "memory"), (1, "file")] {
+            let config = json!({ "num_replicas": replicas, "storage": storage, "retention": "interest", "max_bytes": 1 << 20 });
+            servers.add_stream(config);
+            assert!(names.insert(servers.assigned("S").name));
+            servers.seconds(1);
+            let without_consumers = traces(&servers);
+            for _ in 0..2 {
+                servers.add_consumer(json!({ "deliver_subject": "deliver" }));
+                assert!(names.insert(servers.assigned("S.c").name));
+                servers.api(0, "CONSUMER.DELETE.S.c", "");
+                servers.seconds(1);
+                assert_eq!(traces(&servers), without_consumers);
+            }
+            servers.add_consumer(json!({}));
+            servers.fill(0..3);
+            servers.api(0, "STREAM.DELETE.S", "");
+            servers.seconds(1);
+            assert_eq!(traces(&servers), empty);
+        }
+    }
+
+    #[test]
+    fn a_removed_server_listens_to_no_group_and_keeps_no_log() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        let removed = (cluster.leading("") + 1) % 3;
+        cluster.administer("SERVER.REMOVE", &format!(r#"{{"peer":"s{removed}"}}"#));
+        cluster.seconds(2);
+        let subjects = cluster.subjects_of(removed, true);
+        assert!(
+            !subjects
+                .iter()
+                .any(|subject| subject.starts_with("$NRG.") || subject.starts_with("$JSC.SYNC.")),
+            "{subjects:?}"
+        );
+        assert_eq!(cluster.log_bytes(removed), 0);
+        assert!(!jetstream::disk::Disk::exists(
+            cluster.disk(removed),
+            "/js/$SYS/_js_/_meta_".as_ref()
+        ));
     }
 }

@@ -34,13 +34,13 @@ pub(crate) struct OrphanSweeper {
 
 impl OrphanSweeper {
     /// Records that this server has started without meta state, so that its streams are offered to the cluster.
-    pub fn start_as_new_member(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn start_as_new_member(&mut self, cx: &mut ClusterContext<'_>) {
         self.is_new_member = true;
         begin_adoption(cx);
     }
 
     /// Has the stream shards compare what is stored with the confirmed assignments.
-    pub fn start_check(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn start_check(&mut self, cx: &mut ClusterContext<'_>) {
         let own = cx.own;
         let has_assets = cx.meta.assignments().all().any(|stream| stream.assignment.group.has(own));
         if std::mem::take(&mut self.is_new_member) && has_assets {
@@ -59,7 +59,12 @@ impl OrphanSweeper {
     }
 
     /// Records that a stream shard has finished its check, and which groups it runs.
-    pub fn checked(&mut self, shard: usize, running: Vec<String>, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn checked(
+        &mut self,
+        shard: usize,
+        running: Vec<String>,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let checked = &mut self.checked;
         checked.insert(shard, running);
         // The meta state may have been reset meanwhile.
@@ -102,7 +107,7 @@ impl OrphanSweeper {
     }
 
     /// Deletes the streams that were set aside long enough.
-    pub fn sweep(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn sweep(&mut self, cx: &mut ClusterContext<'_>) {
         if cx.time < *self.next_sweep.get_or_insert(cx.time + SWEEP_INTERVAL) {
             return;
         }
@@ -161,4 +166,40 @@ fn last_logs(cx: &ClusterContext<'_>) -> BTreeSet<String> {
         }
     }
     logs
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::sharding::{assert_all_served, name, with_streams};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::Disk;
+    use serde_json::json;
+
+    #[test]
+    fn many_orphaned_logs_are_removed_by_several_checks() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.stop(0);
+        for number in 0..200 {
+            let log = format!("/js/$SYS/_js_/C-R3F-{number}");
+            cluster.disk(0).create_dir_all(log.as_ref()).expect("a directory");
+        }
+        assert_eq!(cluster.stored_logs(0).len(), 201);
+        cluster.start(0);
+        cluster.seconds(60);
+        assert_eq!(cluster.stored_logs(0).len(), 1);
+        assert_eq!(cluster.syncs_in_steps, 4);
+    }
+
+    #[test]
+    fn a_server_that_was_away_removes_deleted_streams_and_logs_on_all_shards() {
+        let mut cluster = with_streams([3; 3], 9, 3);
+        cluster.kill(2, false);
+        cluster.seconds(12);
+        (3..9).for_each(|n| drop(cluster.api(0, &format!("STREAM.DELETE.{}", name(n)), "")));
+        cluster.discard_log(None);
+        cluster.start(2);
+        assert_all_served(&mut cluster, 3);
+        assert_eq!(cluster.meta_shard(2).engine().files().stored_stream_names().len(), 3);
+        assert_eq!(cluster.stored_logs(2).len(), 6);
+    }
 }

@@ -61,12 +61,12 @@ pub(crate) struct Orphans {
 }
 
 impl Orphans {
-    pub fn is_checking(&self) -> bool {
+    pub(crate) fn is_checking(&self) -> bool {
         self.check.is_some()
     }
 
     /// Schedules another check.
-    pub fn check_again(&mut self, at: Time) {
+    pub(crate) fn check_again(&mut self, at: Time) {
         self.next_check = Some(at);
     }
 
@@ -75,7 +75,7 @@ impl Orphans {
     }
 
     /// Begins to compare the stored streams with the assignments.
-    pub fn begin_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn begin_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let mut streams: BTreeSet<StreamKey> = stored_streams(cx).into_iter().collect();
         streams.extend(cx.engine.accounts().hosted_streams());
         self.check = Some(Check { streams, is_waiting: false });
@@ -83,7 +83,7 @@ impl Orphans {
     }
 
     /// Does the next step of the check that is under way.
-    pub fn resume_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn resume_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let check = self.check.take().filter(|_| !cx.shards.is_disabled());
         let Some(Check { mut streams, mut is_waiting }) = check else { return };
         let (own, is_adopting) = (cx.own, self.is_adopting(cx));
@@ -128,7 +128,7 @@ impl Orphans {
 
     /// Whether a stream that is being taken over has stored consumers without an assignment. Opened without them,
     /// an interest stream would drop its messages.
-    pub fn awaits_adopted_consumers(
+    pub(crate) fn awaits_adopted_consumers(
         &self,
         account: &str,
         stream: &str,
@@ -142,7 +142,7 @@ impl Orphans {
     }
 
     /// Sets aside a local stream that has the assigned stream's name but a different creation time.
-    pub fn set_aside_namesake(
+    pub(crate) fn set_aside_namesake(
         &mut self,
         assigned: &StreamAssignment,
         assets: &mut Assets,
@@ -162,7 +162,7 @@ impl Orphans {
         set_aside(account, name, self.is_adopting(cx), assets, cx)
     }
 
-    pub fn tick(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
         let is_due = |at: &mut Time| *at <= cx.time;
         let is_confirmed = !cx.meta.assignments().is_recovering() && !cx.shards.is_disabled();
         let is_settled = !cx.changes.has_queued() && !cx.changes.has_blocked();
@@ -373,4 +373,77 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
     };
     cx.out.log(Level::Warn, &text);
     moved.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::meta::op::Op;
+    use crate::raft::types::EntryKind;
+    use crate::shard::tests::inspection::LOGS;
+    use crate::shard::tests::rejoin::remove;
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::sharding::{assert_all_served, with_streams};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::Disk;
+    use serde_json::json;
+    use std::path::Path;
+
+    #[test]
+    fn a_server_whose_meta_state_is_lost_or_corrupt_keeps_its_streams() {
+        for is_lost in [true, false] {
+            let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+            cluster.fill(0..10);
+            let (host, meta) = (cluster.leading("S"), format!("{LOGS}/_meta_"));
+            cluster.outdate_log("");
+            cluster.stop(host);
+            if is_lost {
+                remove(&cluster, host, &meta);
+            } else {
+                let dir = Path::new(&meta).join("snapshots");
+                let snapshot =
+                    cluster.disk(host).list(&dir).expect("snapshots").pop().expect("a snapshot");
+                assert!(cluster.disk(host).flip_bit(&dir.join(snapshot.name), 30, 0));
+            }
+            cluster.start(host);
+            cluster.converge();
+            assert_eq!(cluster.content("S"), numbers(0..10));
+        }
+    }
+
+    /// Each shard proposes its own streams, and none may take the others' for orphans meanwhile.
+    #[test]
+    fn servers_without_meta_state_offer_the_streams_of_all_shards() {
+        let mut cluster = with_streams([3; 3], 12, 1);
+        for server in 0..3 {
+            cluster.stop(server);
+            cluster.disk(server).remove_dir_all(Path::new(LOGS)).expect("the logs");
+        }
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(15);
+        assert_all_served(&mut cluster, 12);
+        assert!(
+            (0..3).all(|server| !cluster.disk(server).exists(&Path::new(LOGS).join("adopting")))
+        );
+    }
+
+    /// The old files were removed by a job, which found the new stream in their place.
+    #[test]
+    fn a_stream_keeps_its_files_when_it_replaces_one_that_did_not_run() {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+        let (server, old) = (cluster.leading("S"), cluster.assignment("S"));
+        cluster.allowing_syncs(|cluster| {
+            cluster.inside(server, "S", |_, cx| {
+                let id = cx.engine.hosted("A", "S").expect("it runs");
+                cx.engine.unload_stream(id, cx.now, cx.out);
+            });
+        });
+        let mut new = old.clone();
+        new.created = cluster.now.to_date_time();
+        let ops = [Op::RemoveStream(old), Op::AssignStream(new)];
+        cluster.forge("", EntryKind::Normal, ops.iter().map(|op| op.encode().into()).collect());
+        cluster.seconds(1);
+        assert!(cluster.disk(server).exists(
+            &cluster.running(server).engine().files().stream_dir("A", "S").join("meta.inf")
+        ));
+    }
 }

@@ -51,41 +51,41 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    pub fn get(&self, id: GroupId) -> Option<&Replicated> {
+    pub(crate) fn get(&self, id: GroupId) -> Option<&Replicated> {
         self.groups.get(&id)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (GroupId, &Replicated)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (GroupId, &Replicated)> {
         self.groups.iter().map(|(id, found)| (*id, found))
     }
 
     /// The groups of a stream and of its consumers.
-    pub fn of_stream(&self, stream: &Asset) -> impl Iterator<Item = GroupId> {
+    pub(crate) fn of_stream(&self, stream: &Asset) -> impl Iterator<Item = GroupId> {
         let from = self.by_asset.range(stream..);
         let own =
             from.take_while(|(a, _)| a.account == stream.account && a.stream == stream.stream);
         own.map(|(_, id)| *id)
     }
 
-    pub fn of_account(&self, account: &str) -> impl Iterator<Item = GroupId> {
+    pub(crate) fn of_account(&self, account: &str) -> impl Iterator<Item = GroupId> {
         let from = self.by_asset.range(asset(account, "", None)..);
         from.take_while(move |(asset, _)| asset.account == account).map(|(_, id)| *id)
     }
 
-    pub fn insert(&mut self, id: GroupId, replicated: Replicated, now: Time) {
+    pub(crate) fn insert(&mut self, id: GroupId, replicated: Replicated, now: Time) {
         self.by_asset.insert(replicated.asset.clone(), id);
         self.groups.insert(id, replicated);
         self.leaderless.insert(id, Leaderless { since: now, next_report: Time::MAX });
     }
 
     /// Records that a group's log is open. Before that it cannot tell whether there is a quorum.
-    pub fn opened(&mut self, id: GroupId, now: Time) {
+    pub(crate) fn opened(&mut self, id: GroupId, now: Time) {
         if let Some(leaderless) = self.leaderless.get_mut(&id) {
             leaderless.next_report = now + QUORUM_LOST_AFTER;
         }
     }
 
-    pub fn remove(&mut self, id: GroupId) -> Option<Replicated> {
+    pub(crate) fn remove(&mut self, id: GroupId) -> Option<Replicated> {
         let removed = self.groups.remove(&id)?;
         self.by_asset.remove(&removed.asset);
         self.leaderless.remove(&id);
@@ -93,7 +93,7 @@ impl Registry {
     }
 
     /// Records in which term and since when this server leads a group, if it does.
-    pub fn set_leads(&mut self, id: GroupId, leads: Option<(Term, Timestamp)>) {
+    pub(crate) fn set_leads(&mut self, id: GroupId, leads: Option<(Term, Timestamp)>) {
         if let Some(group) = self.groups.get_mut(&id) {
             group.has_led |= group.leads.is_some() && leads.is_none();
             group.leads = leads;
@@ -101,7 +101,7 @@ impl Registry {
     }
 
     /// Records whether a group has a known leader.
-    pub fn leader_changed(&mut self, id: GroupId, has_leader: bool, now: Time) {
+    pub(crate) fn leader_changed(&mut self, id: GroupId, has_leader: bool, now: Time) {
         let Some(group) = self.groups.get_mut(&id) else { return };
         group.has_had_leader |= has_leader;
         if has_leader {
@@ -113,14 +113,14 @@ impl Registry {
     }
 
     /// Whether a group has been without a leader for longer than an election takes.
-    pub fn is_leaderless(&self, id: GroupId, now: Time) -> bool {
+    pub(crate) fn is_leaderless(&self, id: GroupId, now: Time) -> bool {
         let had_leader = self.get(id).is_some_and(|group| group.has_had_leader);
         let grace = if had_leader { LEADERLESS_AFTER } else { QUORUM_LOST_AFTER };
         self.leaderless.get(&id).is_some_and(|found| found.since + grace <= now)
     }
 
     /// The groups whose lost quorum is to be reported now, of those for which this server `can_tell`.
-    pub fn take_lost_quorums(
+    pub(crate) fn take_lost_quorums(
         &mut self,
         now: Time,
         can_tell: impl Fn(GroupId) -> bool,

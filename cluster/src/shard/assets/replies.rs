@@ -44,7 +44,10 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// Steps of a migration repeat the reply subject of the request that began it; that is answered once.
-    pub fn of_stream(new: &StreamAssignment, old: Option<&StreamAssignment>) -> Option<Reply> {
+    pub(crate) fn of_stream(
+        new: &StreamAssignment,
+        old: Option<&StreamAssignment>,
+    ) -> Option<Reply> {
         let announcement = match old {
             None => Announcement::Created,
             Some(_) if new.subject.starts_with("$JS.API.STREAM.CREATE.") => Announcement::Exists,
@@ -63,7 +66,7 @@ impl Reply {
         })
     }
 
-    pub fn of_consumer(
+    pub(crate) fn of_consumer(
         new: &ConsumerAssignment,
         old: Option<&ConsumerAssignment>,
     ) -> Option<Reply> {
@@ -117,7 +120,7 @@ impl Replies {
     }
 
     /// Records that this server has begun to lead a group.
-    pub fn elected(&mut self, id: GroupId, now: Time) {
+    pub(super) fn elected(&mut self, id: GroupId, now: Time) {
         for (until, group, reply) in std::mem::take(&mut self.standby) {
             match group == id {
                 _ if until <= now => {}
@@ -129,7 +132,7 @@ impl Replies {
     }
 
     /// Records that a group has a leader, and whether that is another server.
-    pub fn leader_known(&mut self, id: GroupId, is_other: bool) {
+    pub(super) fn leader_known(&mut self, id: GroupId, is_other: bool) {
         if is_other && self.waiting.contains_key(&id) {
             self.left_to_leader.insert(id);
         } else {
@@ -138,7 +141,7 @@ impl Replies {
     }
 
     /// Removes the replies of a group.
-    pub fn take(&mut self, id: GroupId) -> Vec<Reply> {
+    pub(super) fn take(&mut self, id: GroupId) -> Vec<Reply> {
         self.left_to_leader.remove(&id);
         self.waiting.remove(&id).unwrap_or_default()
     }
@@ -146,7 +149,7 @@ impl Replies {
 
 impl Assets {
     /// Called once a local asset matches its assignment. The asset's leader sends `reply`.
-    pub fn assignment_hosted(
+    pub(crate) fn assignment_hosted(
         &mut self,
         asset: Asset,
         local: AssetId,
@@ -171,7 +174,7 @@ impl Assets {
 
     /// Sends the waiting replies of the groups that this server leads; for a consumer, once its start is committed and
     /// its messages are counted; for a stream, once its new limits are committed and enforced.
-    pub fn send_replies(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn send_replies(&mut self, cx: &mut ClusterContext<'_>) {
         for id in std::mem::take(&mut self.replies.due) {
             let Some(group) = self.registry.get(id).filter(|it| it.leads.is_some()) else {
                 continue;
@@ -226,7 +229,7 @@ impl Assets {
     /// proposes a consumer's start only when the reply can follow: see [`Confirmations::delays_start`].
     ///
     /// [`Confirmations::delays_start`]: super::consumer_barrier::Confirmations::delays_start
-    pub fn forget_sent_replies(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
+    pub(crate) fn forget_sent_replies(&mut self, id: GroupId, cx: &ClusterContext<'_>) {
         let other_has_committed = |raft: &Raft| {
             raft.leader().is_some_and(|leader| leader != cx.own)
                 && raft.is_of_current_term(cx.groups.handed_over(id))
@@ -241,7 +244,7 @@ impl Assets {
     }
 
     /// Asks for the missing confirmations again, and sends the replies that cannot be confirmed any more.
-    pub fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn retry_confirmations(&mut self, cx: &mut ClusterContext<'_>) {
         for key in self.confirmations.keys() {
             if let Some(waiting) = self.confirmations.retry(key, &self.replicas, cx) {
                 self.end_confirmation(waiting, cx);
@@ -250,7 +253,7 @@ impl Assets {
     }
 
     /// Handles a request for a confirmation, or a reply.
-    pub fn confirmation_message(
+    pub(crate) fn confirmation_message(
         &mut self,
         subject: &str,
         message: &Incoming,
@@ -289,7 +292,7 @@ impl Assets {
 
     fn announce(&self, asset: &Asset, local: AssetId, reply: &Reply, cx: &mut ClusterContext<'_>) {
         show_asset(asset, None, self, cx);
-        let requested = ReplyTo { account: &cx.settings.system_account, reply: &reply.subject };
+        let requested = ReplyTo::new(&cx.settings.system_account, &reply.subject);
         let client = serde_json::from_slice(&reply.client.encode_whole()).unwrap_or_default();
         let request = (reply.request_subject.as_str(), &RequestInfo(&client) as _);
         cx.with_stream(local, |it, cx| {

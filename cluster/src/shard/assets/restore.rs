@@ -46,7 +46,7 @@ pub(crate) struct Restores {
 impl Restores {
     /// Follows the assignment of a stream that is to be restored. The preferred peer starts receiving the archive and
     /// returns `None`; any other peer returns an assignment that makes it wait for the preferred peer.
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         new: &StreamAssignment,
         cx: &mut ClusterContext<'_>,
@@ -68,7 +68,7 @@ impl Restores {
     }
 
     /// Completes the restores whose archives have ended.
-    pub fn follow(&mut self, failures: &mut Failures, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn follow(&mut self, failures: &mut Failures, cx: &mut ClusterContext<'_>) {
         for mut restore in std::mem::take(&mut self.running) {
             if restore.unpacking.take_if(|id| !cx.engine.is_restoring(*id)).is_some() {
                 restore.consumers = end_restore(&restore.assignment, failures, cx);
@@ -158,4 +158,143 @@ fn end_restore(
         ));
     }
     consumers
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::features::{back_up, restore};
+    use crate::shard::tests::inspection::figures;
+    use crate::shard::tests::script::{error_code, numbers};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use crate::shard::tests::volume::flood;
+    use serde_json::json;
+    use std::time::Duration;
+
+    #[test]
+    fn a_backup_is_restored_to_all_replicas_with_its_consumers() {
+        for (storage, replicas) in [("file", 3), ("memory", 3), ("file", 1)] {
+            let mut cluster =
+                TestCluster::with_stream(json!({ "storage": storage, "num_replicas": replicas }));
+            cluster.add_consumer(json!({}));
+            cluster.fill(0..10);
+            assert_eq!(cluster.consume("c", 4), numbers(0..4));
+            let (backup, chunks) = back_up(&mut cluster);
+            let request = json!({ "config": backup["config"] }).to_string();
+            assert_eq!(
+                error_code(
+                    &cluster.ask(0, "$JS.API.STREAM.RESTORE.S", &request).expect("an answer")
+                ),
+                10130
+            );
+            cluster.api(0, "STREAM.DELETE.S", "");
+
+            assert_ne!(
+                error_code(&restore(&mut cluster, &backup["config"], &["no archive".into()])),
+                0
+            );
+            cluster.seconds(2);
+            assert_eq!(
+                cluster.api(0, "STREAM.NAMES", "")["total"],
+                0,
+                "a failed restore leaves nothing"
+            );
+
+            let restored = restore(&mut cluster, &backup["config"], &chunks);
+            assert_eq!(restored["state"]["messages"], 10, "{restored}\n{}", cluster.log());
+            cluster.seconds(3);
+            assert_eq!(cluster.content("S"), numbers(0..10));
+            if replicas > 1 {
+                cluster.step_down("S");
+                cluster.step_down("S.c");
+            }
+            assert_eq!(cluster.consume("c", 3), numbers(4..7), "{}", cluster.log());
+            if storage == "file" {
+                cluster.restart_all(true);
+            }
+            cluster.fill(10..11);
+            assert_eq!(cluster.consume("c", 10), numbers(7..11));
+            assert_eq!(cluster.content("S"), numbers(0..11));
+        }
+    }
+
+    /// The server started one job at a time, and always had a log or a stream to sync: the archive waited for a minute.
+    #[test]
+    fn a_restore_goes_on_while_its_server_is_short_of_processor_time() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let server = cluster.leader_of("S");
+        let single = |name: &str| json!({ "name": name, "num_replicas": 1, "placement": { "tags": [format!("s{server}")] } });
+        cluster.add_stream(single("ONE"));
+        let request = json!({ "config": single("NEW"), "state": {} });
+        let started = cluster.api(server, "STREAM.RESTORE.NEW", &request.to_string());
+        let taken = cluster.subscribe(server, "taken");
+        cluster.saturated = Some(server);
+        for cx in 0..100 {
+            cluster.publish(server, "s.a", "ack", "", "replicated");
+            cluster.publish(server, "ONE", "ack", "", "single");
+            if cx == 0 {
+                cluster.publish(
+                    server,
+                    started["deliver_subject"].as_str().expect("a subject"),
+                    "taken",
+                    "",
+                    "chunk",
+                );
+            }
+            cluster.run_for(Duration::from_millis(5));
+            cluster.run_one_job(server);
+        }
+        assert_eq!(cluster.take(taken).len(), 1);
+    }
+
+    #[test]
+    fn a_restored_stream_has_the_state_of_its_backup_and_its_servers_are_healthy() {
+        for (storage, retention) in
+            [("file", "workqueue"), ("memory", "interest"), ("file", "limits")]
+        {
+            let mut cluster =
+                TestCluster::with_stream(json!({ "storage": storage, "retention": retention }));
+            (0..3).for_each(|n| {
+                cluster.add_durable(&format!("c{n}"), json!({ "filter_subject": format!("s.{n}") }))
+            });
+            flood(&mut cluster, 30, |n| format!("s.{}", n % 3));
+            (0..3).for_each(|n| {
+                assert_eq!(cluster.consume(&format!("c{n}"), 2 * n + 1).len(), 2 * n + 1)
+            });
+            cluster.content("S");
+            let facts = |cluster: &mut TestCluster| {
+                let info = cluster.info_of("S");
+                let state = figures(
+                    &info["state"],
+                    "messages bytes first_seq last_seq num_subjects num_deleted consumer_count",
+                );
+                (
+                    info["config"].clone(),
+                    state,
+                    ["S.c0", "S.c1", "S.c2"].map(|name| cluster.progress(name)),
+                    cluster.content("S"),
+                )
+            };
+            let (before, (backup, chunks)) = (facts(&mut cluster), back_up(&mut cluster));
+            cluster.api(0, "STREAM.DELETE.S", "");
+            assert_eq!(error_code(&restore(&mut cluster, &backup["config"], &chunks)), 0);
+            cluster.converge();
+            assert_eq!(facts(&mut cluster), before, "{retention}");
+            cluster.step_down("S");
+            cluster.converge();
+            assert_eq!(facts(&mut cluster), before, "{retention}");
+        }
+    }
+
+    /// A member with a damaged log waits for an answer from all peers, which Go servers do not give.
+    #[test]
+    fn a_restored_stream_needs_only_a_majority_for_its_first_leader() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..1);
+        let (backup, chunks) = back_up(&mut cluster);
+        cluster.api(0, "STREAM.DELETE.S", "");
+        cluster.take_down(2);
+        restore(&mut cluster, &backup["config"], &chunks);
+        cluster.seconds(2);
+        assert_eq!(cluster.send("s.a", "", "1")["seq"], 2);
+    }
 }

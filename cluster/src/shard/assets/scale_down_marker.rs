@@ -20,7 +20,7 @@ pub(crate) struct ScaleDownMarker {
 }
 
 impl ScaleDownMarker {
-    pub fn of(asset: &Asset, engine: &Shard) -> ScaleDownMarker {
+    pub(crate) fn of(asset: &Asset, engine: &Shard) -> ScaleDownMarker {
         let dir = match &asset.consumer {
             Some(name) => engine.files().consumer_dir(&asset.account, &asset.stream, name),
             None => engine.files().stream_dir(&asset.account, &asset.stream),
@@ -29,12 +29,12 @@ impl ScaleDownMarker {
     }
 
     /// The name of the log, if one is recorded.
-    pub fn read(&self) -> Option<String> {
+    pub(crate) fn read(&self) -> Option<String> {
         String::from_utf8(self.disk.read(&self.dir.join(FILE)).ok()?).ok()
     }
 
     /// Records a log, and waits for the disk.
-    pub fn write(&self, log: &str) -> StoreResult<()> {
+    pub(crate) fn write(&self, log: &str) -> StoreResult<()> {
         if !self.disk.exists(&self.dir) {
             return Ok(());
         }
@@ -45,13 +45,13 @@ impl ScaleDownMarker {
 
     /// Removes the record without waiting for the disk, which is enough while its log stays in use.
     /// Returns whether there was one.
-    pub fn remove(&self) -> bool {
+    pub(crate) fn remove(&self) -> bool {
         remove_file_if_exists(self.disk.as_ref(), &self.dir.join(FILE)).unwrap_or_default()
     }
 
     /// Removes the record, and waits for the disk if there was one: if it reappeared after a power loss, the remains of
     /// a deleted log would be replayed.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         if self.remove() {
             // The next sync meets the error too.
             let _ = self.disk.sync_dir(&self.dir);

@@ -1,11 +1,15 @@
 //! Jobs that run outside the thread that holds the engine.
+//!
+//! Invariant: a log counts as opened only together with the snapshot that its entries follow.
 
-use super::GroupWork;
-use crate::raft::storage::{GroupLog, LogOptions};
-use crate::raft::types::{Found, Index, LogEvent, LogRead, PeerId, Recovered, Snapshot};
+use crate::raft::storage::{GroupLog, LogJob, LogOptions};
+use crate::raft::types::{Found, Index, LogEvent, LogRead, PeerId, Record, Recovered, Snapshot};
+use bytes::Bytes;
+use jetstream::disk::{SharedDisk, remove_dir_if_exists};
 use jetstream::shard::{GroupId, Job};
-use jetstream::store::error::StoreResult;
+use jetstream::store::error::{StoreError, StoreResult};
 use jetstream::util::time::Timestamp;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// A job that takes long or waits for the disk.
@@ -33,6 +37,37 @@ impl Work {
     }
 }
 
+/// What is to be done for groups by another thread. Waits for the disk when run.
+pub(crate) enum GroupWork {
+    Open(Box<Opening>),
+    Logs(Vec<(GroupId, LogJob)>),
+    Remove(SharedDisk, PathBuf),
+    /// Makes the payload of a large append entry, as [`Host::send_shared`](jetstream::shard::Host::send_shared) takes it.
+    Encode {
+        id: GroupId,
+        record: Arc<Record>,
+        payload_crlf: Option<Bytes>,
+    },
+}
+
+impl GroupWork {
+    pub(crate) fn run(&mut self) {
+        match self {
+            GroupWork::Open(opening) => opening.run(),
+            // What cannot be removed now is removed as an orphan after the next start.
+            GroupWork::Remove(disk, dir) => drop(remove_dir_if_exists(disk.as_ref(), dir)),
+            // One that is too long to be written down was not taken into the log either.
+            GroupWork::Encode { record, payload_crlf, .. } => {
+                *payload_crlf =
+                    record.bytes().ok().map(|bytes| [bytes, &b"\r\n"[..]].concat().into());
+            }
+            GroupWork::Logs(jobs) => {
+                LogJob::run_together(&mut jobs.iter_mut().map(|(_, job)| job).collect::<Vec<_>>());
+            }
+        }
+    }
+}
+
 type Opened = (GroupLog, Recovered, Option<Arc<Snapshot>>);
 
 /// A job that opens a group's log.
@@ -44,37 +79,37 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    pub fn new(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
+    pub(crate) fn new(id: GroupId, options: LogOptions, now: Timestamp) -> Opening {
         Opening { id, options, now, opened: None }
     }
 
     /// The group's id.
-    pub fn id(&self) -> GroupId {
+    pub(crate) fn id(&self) -> GroupId {
         self.id
     }
 
     /// The group's name.
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.options.group
     }
 
-    pub fn options(&self) -> &LogOptions {
+    pub(crate) fn options(&self) -> &LogOptions {
         &self.options
     }
 
     /// Whether the log is that of a consumer that was assigned before this server started. There may be 100,000 of them,
     /// and none is of use without its stream.
-    pub fn is_of_restarted_consumer(&self) -> bool {
+    pub(crate) fn is_of_restarted_consumer(&self) -> bool {
         self.options.was_member && self.options.metadata.get("type") == Some("consumer")
     }
 
-    pub fn run(&mut self) {
+    pub(crate) fn run(&mut self) {
         self.opened = Some(open(self.options.clone(), self.now));
     }
 
     /// Returns the group id and the result.
-    pub fn finish(self) -> (GroupId, StoreResult<Opened>) {
-        let not_run = || Err(jetstream::store::error::StoreError::Closed);
+    pub(crate) fn finish(self) -> (GroupId, StoreResult<Opened>) {
+        let not_run = || Err(StoreError::Closed);
         (self.id, self.opened.unwrap_or_else(not_run))
     }
 }
@@ -105,6 +140,22 @@ fn open(options: LogOptions, now: Timestamp) -> StoreResult<Opened> {
     });
     match snapshot {
         Some(snapshot) => Ok((log, recovered, Some(snapshot))),
-        None => Err(jetstream::store::error::StoreError::CorruptState),
+        None => Err(StoreError::CorruptState),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::log_options;
+
+    #[test]
+    fn an_opening_has_a_log_only_after_it_has_run() {
+        let opening = || Opening::new(GroupId::new(1), log_options("g"), Timestamp::ZERO);
+        assert_eq!(opening().finish().1.err(), Some(StoreError::Closed));
+        let mut opening = opening();
+        opening.run();
+        let (_, recovered, snapshot) = opening.finish().1.expect("a new log");
+        assert!(recovered.snapshot.index == Index(0) && snapshot.is_none());
     }
 }

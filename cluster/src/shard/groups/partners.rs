@@ -71,23 +71,23 @@ impl Partner {
 
 impl Partners {
     /// `own` must be new at each start of the shard.
-    pub fn new(own: u64) -> Partners {
+    pub(super) fn new(own: u64) -> Partners {
         let (check_due, heartbeat_due) = (Time::ZERO, Time::ZERO);
         Partners { own, partners: BTreeMap::new(), check_due, heartbeat_due, suspects: Vec::new() }
     }
 
-    pub fn own(&self) -> u64 {
+    pub(super) fn own(&self) -> u64 {
         self.own
     }
 
     /// The subject on which this shard gets heartbeats.
-    pub fn subject(&self) -> String {
+    pub(super) fn subject(&self) -> String {
         subject(self.own)
     }
 
     /// The partner that a group's message names; `None` while it is lost. A new one is forgotten at the
     /// next check unless it gets a group. Only heartbeats keep it alive: a group's messages may travel in a tenant's account.
-    pub fn named(&mut self, id: u64, now: Time) -> Option<Liveness> {
+    pub(super) fn named(&mut self, id: u64, now: Time) -> Option<Liveness> {
         let partner = self.partners.entry(id).or_insert_with(|| {
             let liveness = Liveness::new(id);
             liveness.set_last_seen(Some(now));
@@ -98,7 +98,7 @@ impl Partners {
     }
 
     /// Sets a group's hash with a partner; `None` takes the group away.
-    pub fn set(&mut self, partner: u64, group: GroupId, hash: Option<u64>) {
+    pub(super) fn set(&mut self, partner: u64, group: GroupId, hash: Option<u64>) {
         let Some(partner) = self.partners.get_mut(&partner) else { return };
         let old = match hash {
             Some(hash) => partner.groups.insert(group, hash),
@@ -108,7 +108,7 @@ impl Partners {
     }
 
     /// Takes a heartbeat. One that is malformed, or not from a partner, is ignored.
-    pub fn received(&mut self, payload: &[u8], now: Time) {
+    pub(super) fn received(&mut self, payload: &[u8], now: Time) {
         let Some((id, digests)) = payload.split_first_chunk() else { return };
         let (Some(partner), (digests, [])) =
             (self.partners.get_mut(&u64::from_le_bytes(*id)), digests.as_chunks::<4>())
@@ -135,12 +135,18 @@ impl Partners {
     }
 
     /// When [`Partners::tick`] has something to do.
-    pub fn deadline(&self) -> Option<Time> {
+    pub(super) fn deadline(&self) -> Option<Time> {
         (!self.partners.is_empty()).then_some(self.check_due)
     }
 
     /// Sends the heartbeats that are due, in the system `account`, and suspects the groups of partners that have gone.
-    pub fn tick(&mut self, account: &str, parameters: &Parameters, now: Time, out: &mut dyn Host) {
+    pub(super) fn tick(
+        &mut self,
+        account: &str,
+        parameters: &Parameters,
+        now: Time,
+        out: &mut dyn Host,
+    ) {
         if self.deadline().is_none_or(|due| now < due) {
             return;
         }
@@ -167,12 +173,12 @@ impl Partners {
     }
 
     /// Suspects all groups, because a Go server has come.
-    pub fn suspect_all(&mut self) {
+    pub(super) fn suspect_all(&mut self) {
         let groups = self.partners.values().flat_map(|partner| partner.groups.keys());
         self.suspects.extend(groups.map(|id| (*id, Suspicion::Orphaned)));
     }
 
-    pub fn take_suspects(&mut self) -> Vec<(GroupId, Suspicion)> {
+    pub(super) fn take_suspects(&mut self) -> Vec<(GroupId, Suspicion)> {
         std::mem::take(&mut self.suspects)
     }
 }

@@ -33,22 +33,22 @@ fn size_of(record: &Record) -> usize {
 
 impl Unapplied {
     /// The owner has everything up to `index`.
-    pub fn after(index: Index) -> Unapplied {
+    pub(super) fn after(index: Index) -> Unapplied {
         let (read, newest) = (VecDeque::new(), VecDeque::new());
         Unapplied { read, newest, newest_bytes: 0, committed: index, handed_over: index }
     }
 
     /// The last entry handed to the owner.
-    pub fn handed_over(&self) -> Index {
+    pub(super) fn handed_over(&self) -> Index {
         self.handed_over
     }
 
-    pub fn commit(&mut self, index: Index) {
+    pub(super) fn commit(&mut self, index: Index) {
         self.committed = self.committed.max(index);
     }
 
     /// A snapshot replaces the entries up to `index`. False if the owner has them all.
-    pub fn restore(&mut self, index: Index) -> bool {
+    pub(super) fn restore(&mut self, index: Index) -> bool {
         let is_ahead = index > self.handed_over;
         if is_ahead {
             *self = Unapplied::after(index);
@@ -57,7 +57,7 @@ impl Unapplied {
     }
 
     /// Follows a write to the log. Returns the bytes that it appends.
-    pub fn record(&mut self, write: &LogWrite) -> usize {
+    pub(super) fn record(&mut self, write: &LogWrite) -> usize {
         match write {
             LogWrite::Append(record) => {
                 if self.newest.back().is_some_and(|last| index_of(last).next() != index_of(record))
@@ -90,7 +90,7 @@ impl Unapplied {
     }
 
     /// The next committed entry, if it is in memory.
-    pub fn take(&mut self) -> Option<Arc<Record>> {
+    pub(super) fn take(&mut self) -> Option<Arc<Record>> {
         let next = self.handed_over.next();
         while self.newest.front().is_some_and(|record| index_of(record) < next) {
             self.pop_oldest();
@@ -108,14 +108,14 @@ impl Unapplied {
     }
 
     /// The committed entries that have to be read from the log when [`Unapplied::take`] has none.
-    pub fn missing(&self) -> Option<(Index, Index)> {
+    pub(super) fn missing(&self) -> Option<(Index, Index)> {
         let kept = self.newest.front().map_or(self.committed, |record| index_of(record).before());
         let (from, through) = (self.handed_over.next(), kept.min(self.committed));
         (from <= through).then_some((from, through))
     }
 
     /// Adds entries that were read from the log.
-    pub fn add_read(&mut self, records: Vec<Arc<Record>>) {
+    pub(super) fn add_read(&mut self, records: Vec<Arc<Record>>) {
         for record in records {
             let last = self.read.back().map_or(self.handed_over, |last| index_of(last));
             if index_of(&record) == last.next() {

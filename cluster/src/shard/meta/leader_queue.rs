@@ -23,21 +23,21 @@ pub(super) struct LeaderQueue {
 }
 
 impl LeaderQueue {
-    pub fn push(&mut self, task: LeaderTask) {
+    pub(super) fn push(&mut self, task: LeaderTask) {
         self.queued.push_back(task);
     }
 
-    pub fn pop(&mut self) -> Option<LeaderTask> {
+    pub(super) fn pop(&mut self) -> Option<LeaderTask> {
         self.queued.pop_front()
     }
 
     /// Whether tasks may run, given the entries that the leader has `in_flight`.
-    pub fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
+    pub(super) fn is_ready(&self, in_flight: &VecDeque<Index>) -> bool {
         !self.queued.is_empty() && in_flight.front().is_none_or(|first| *first > self.proposed)
     }
 
     /// Makes further tasks wait until this entry is applied.
-    pub fn wait_for(&mut self, entry: Index) {
+    pub(super) fn wait_for(&mut self, entry: Index) {
         self.proposed = entry;
     }
 }

@@ -57,7 +57,12 @@ struct RaftzGroup {
 
 impl LegacyLeaders {
     /// Starts a round of questions, if one is due. The reply subjects begin with `inbox`.
-    pub fn tick(&mut self, inbox: &str, reconciler: &mut Reconciler, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(
+        &mut self,
+        inbox: &str,
+        reconciler: &mut Reconciler,
+        cx: &mut ClusterContext<'_>,
+    ) {
         if !cx.meta.leads() || cx.time < self.due {
             return;
         }
@@ -77,7 +82,7 @@ impl LegacyLeaders {
     }
 
     /// Handles an old peer's `RAFTZ`. A reply from an earlier round names another group, and is ignored.
-    pub fn peer_replied(
+    pub(crate) fn peer_replied(
         &self,
         index: &str,
         response: &[u8],
@@ -219,4 +224,116 @@ fn log_rewrite(asset: &Asset, leader: PeerId, cx: &mut ClusterContext<'_>) {
         "JetStream cluster continues the change of peers of {asset} as version 2.14 does, because {name} leads it"
     );
     cx.out.log(Level::Info, &text);
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::meta::assignment::Proposed;
+    use crate::meta::op::Op;
+    use crate::shard::tests::mixed::{
+        assert_nothing_is_lost, begin_stream_change, claim_old_version, desiring, filled, hosts,
+        peer,
+    };
+    use crate::shard::tests::script::{numbers, text};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::{Value, json};
+
+    /// Answers `RAFTZ` for ten seconds in the name of an old server, which says of every group that it is in `state`.
+    fn reply_with_raftz(cluster: &mut TestCluster, server: usize, state: &str) {
+        let requests =
+            cluster.subscribe_as_system(server, &format!("$SYS.REQ.SERVER.ID{server}.RAFTZ"));
+        for _ in 0..40 {
+            cluster.run_for(std::time::Duration::from_millis(250));
+            for request in cluster.take(requests) {
+                let body: Value = serde_json::from_slice(&request.payload).expect("JSON");
+                let group = json!({ "id": peer(server).to_string(), "state": state, "applied": 9, "pindex": 9 });
+                let response =
+                    json!({ "data": { "A": { body["group"].as_str().expect("a name"): group } } });
+                cluster.publish_as_system(
+                    server,
+                    &text(&request.reply),
+                    "",
+                    response.to_string().as_bytes(),
+                );
+            }
+        }
+        cluster.unsubscribe(requests);
+    }
+
+    /// Such changes stayed unfinished, also after this server had become the meta leader.
+    #[test]
+    fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
+        for (before, after, moves) in
+            [(3, 5, false), (3, 2, false), (3, 3, true), (1, 3, false), (1, 1, true)]
+        {
+            let mut cluster = TestCluster::new(6);
+            cluster.add_stream(json!({ "num_replicas": before }));
+            cluster.add_consumer(json!({}));
+            cluster.fill(0..10);
+            assert_eq!(cluster.consume("c", 4), numbers(0..4));
+            let (leader, present) = (cluster.leader_of("S"), hosts(&cluster));
+            claim_old_version(&mut cluster, &[leader]);
+            // An old leader never asks for the next step.
+            cluster.drop_messages(".RECONCILE", None);
+            let others = (0..6).filter(|server| !present.contains(server));
+            let kept = present.iter().copied().filter(|_| !moves);
+            let target: Vec<usize> = kept.chain(others).take(after.max(before)).collect();
+            begin_stream_change(&mut cluster, &target, after);
+            cluster.seconds(1);
+            let successor = (cluster.meta_leader().expect("a meta leader") + 1) % 6;
+            cluster.make_meta_leader(successor);
+            let stream = cluster.assignment("S").group;
+            let consumer =
+                &cluster.assignments().consumer("A", "S", "c").expect("a consumer").group;
+            assert!(consumer.peers.iter().all(|peer| stream.has(*peer)), "they would refuse it");
+            reply_with_raftz(&mut cluster, leader, "FOLLOWER");
+            assert_eq!(cluster.assignment("S").group.desired.is_some(), before > 1);
+            reply_with_raftz(&mut cluster, leader, "LEADER");
+            assert_nothing_is_lost(&mut cluster);
+            let hosts = hosts(&cluster);
+            assert!(
+                hosts.len() == after && hosts.iter().all(|host| target.contains(host)),
+                "{hosts:?}"
+            );
+            assert_eq!(cluster.hosts("S.c"), hosts);
+        }
+    }
+
+    #[test]
+    fn a_consumers_desired_state_that_an_old_leader_ignores_is_rewritten() {
+        let mut cluster = filled(3);
+        let leader = cluster.consumer_leader();
+        claim_old_version(&mut cluster, &[leader]);
+        cluster.drop_messages(".RECONCILE", None);
+        let mut consumer =
+            (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+        let mut config = consumer.consumer.config.clone();
+        config.num_replicas = 1;
+        consumer.consumer = Proposed::new(config);
+        consumer.group = desiring(&consumer.group, &[0, 1, 2], 1);
+        cluster.propose_to_meta(&Op::AssignConsumer(consumer));
+        reply_with_raftz(&mut cluster, leader, "LEADER");
+        assert_nothing_is_lost(&mut cluster);
+        assert_eq!(cluster.hosts("S.c").len(), 1);
+    }
+
+    /// Version 2.14 has stopped replicating by then, so no other peer has all messages.
+    #[test]
+    fn a_stream_that_an_old_leader_was_told_to_scale_to_one_replica_stays_on_that_leader() {
+        let mut cluster = filled(3);
+        let leader = cluster.leader_of("S");
+        claim_old_version(&mut cluster, &[leader]);
+        cluster.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
+        begin_stream_change(&mut cluster, &[0, 1, 2], 1);
+        // The consumer cannot arrive, and the stream's assignment has to stay as it is meanwhile.
+        cluster.drop_messages(".C-R3F-", None);
+        let begun = cluster.assignment("S").group;
+        reply_with_raftz(&mut cluster, leader, "LEADER");
+        assert_eq!(cluster.assignment("S").group, begun);
+        cluster.drop_nothing();
+        cluster.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
+        reply_with_raftz(&mut cluster, leader, "LEADER");
+        assert_nothing_is_lost(&mut cluster);
+        assert_eq!((hosts(&cluster), cluster.hosts("S.c")), (vec![leader], vec![leader]));
+    }
 }

@@ -42,16 +42,17 @@ pub(crate) struct Servers {
     not_extended_file: Hint,
 }
 
-/// A small file that the server can do without. Tasks write it, in any order; the latest content stays.
+/// A small file that the server can do without. Jobs write it, in any order; the latest content
+/// stays.
 #[derive(Default)]
 struct Hint {
     version: u64,
-    /// Locked only by tasks.
+    /// Locked only by jobs.
     written: Arc<Mutex<u64>>,
 }
 
 impl Hint {
-    /// Starts a task that replaces the file, or removes it.
+    /// Starts a job that replaces the file, or removes it.
     fn set(&mut self, path: PathBuf, content: Option<String>, cx: &mut ClusterContext<'_>) {
         self.version += 1;
         let (version, written, disk) =
@@ -85,25 +86,25 @@ pub(crate) enum ServerEvent {
 
 impl Servers {
     /// Reads the names of the members that the last run knew.
-    pub fn load_names(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn load_names(&mut self, cx: &mut ClusterContext<'_>) {
         let names = cx.engine.disk().read(&cx.logs_dir().join(NAMES_FILE)).unwrap_or_default();
         self.saved_names = serde_json::from_slice(&names).unwrap_or_default();
         self.saved_names.iter().for_each(|name| cx.nodes.remember(name));
     }
 
     /// Records a new member of the meta group that has not published its statistics yet.
-    pub fn await_statistics(&mut self, peer: PeerId) {
+    pub(crate) fn await_statistics(&mut self, peer: PeerId) {
         self.newcomers.insert(peer);
     }
 
-    pub fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn remember_extension(&mut self, extends: bool, cx: &mut ClusterContext<'_>) {
         let path = cx.logs_dir().join(NOT_EXTENDED_FILE);
         // Without the file the next start waits for its leafnode connection, as the first one did.
         self.not_extended_file.set(path, (!extends).then(String::new), cx);
     }
 
     /// `STATSZ`, `SHUTDOWN` or `LAMEDUCK` of a server.
-    pub fn on_event(
+    pub(crate) fn on_event(
         &mut self,
         subject: &str,
         payload: &[u8],
@@ -145,7 +146,7 @@ impl Servers {
         Some(ServerEvent::Seen { peer, has_started, is_newcomer: self.newcomers.remove(&peer) })
     }
 
-    pub fn tick(&mut self, is_observer: bool, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, is_observer: bool, cx: &mut ClusterContext<'_>) {
         if cx.time < self.inquire_until {
             let time = cx.time;
             cx.groups
@@ -270,4 +271,60 @@ pub(crate) fn quorum_report(raft: Option<&Raft>, nodes: &Nodes, is_observer: boo
         );
     }
     report
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::operator::assert_has;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::json;
+
+    #[test]
+    fn infos_show_a_server_as_offline_while_it_is_away() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.fill(0..5);
+        cluster.make_leader("S", 2);
+        cluster.take_down(2);
+        let replicas = |cluster: &mut TestCluster| {
+            let meta = json!(
+                cluster
+                    .meta_shard(cluster.meta_leader().expect("a leader"))
+                    .meta_report(cluster.now)
+            );
+            [cluster.info("S")["cluster"]["replicas"].clone(), meta["replicas"].clone()]
+        };
+        for restarts in [false, true] {
+            if restarts {
+                [0, 1].into_iter().for_each(|server| cluster.stop(server));
+                [0, 1].into_iter().for_each(|server| cluster.start(server));
+                cluster.seconds(15);
+            }
+            cluster.fill(5..6);
+            for sorted in replicas(&mut cluster) {
+                assert_has!(sorted[0], { "current": true, "offline": null });
+                assert_has!(sorted[1], { "name": "s2", "current": false, "offline": true });
+            }
+        }
+        cluster.start(2);
+        cluster.seconds(10);
+        for sorted in replicas(&mut cluster) {
+            assert_has!(sorted[1], { "current": true, "offline": null });
+        }
+    }
+
+    #[test]
+    fn every_server_shows_those_of_a_lost_cluster_as_offline() {
+        let mut cluster = TestCluster::super_cluster(&[3, 2]);
+        cluster.make_meta_leader(0);
+        [3, 4].into_iter().for_each(|server| cluster.kill(server, false));
+        cluster.seconds(160);
+        for server in 0..3 {
+            let replicas =
+                cluster.meta_shard(server).meta_report(cluster.now).expect("a report").replicas;
+            let offline =
+                replicas.into_iter().filter(|replica| replica.offline).map(|replica| replica.name);
+            assert_eq!(offline.collect::<Vec<_>>(), ["s3", "s4"]);
+        }
+    }
 }

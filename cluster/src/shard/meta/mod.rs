@@ -6,6 +6,8 @@
 //!
 //! This module passes the group's events and entries to the parts that they concern. The state is
 //! in [`state`].
+//!
+//! Invariant: the stream shards get the changes of the assignments in the order of the log.
 
 pub(crate) mod foreign_cluster;
 pub(crate) mod leader_queue;
@@ -22,7 +24,8 @@ use super::assets::{Files, orphans};
 use super::control::asset;
 use super::groups::GroupEvent;
 use super::groups::job::Opening;
-use super::monitor::{advisories, peer_changes};
+use super::monitor::advisories;
+use super::monitor::log::ClusterLog;
 use super::{ClusterContext, ClusterState, MetaCompaction, ServerShard};
 use crate::meta::op::Op;
 use crate::raft::Config;
@@ -173,7 +176,7 @@ impl ClusterState {
                         let changes = cx.meta.apply(op, is_own);
                         // A restart replays changes that are long past.
                         if !cx.meta.assignments().is_recovering() {
-                            peer_changes::log(&changes, cx.nodes, cx.out);
+                            ClusterLog::new(cx.nodes, cx.out).peer_changes(&changes);
                         }
                         cx.distribute(&changes, Origin::Log);
                     }
@@ -365,5 +368,138 @@ impl ClusterState {
             shard.hosting.reset();
         });
         self.restarts_meta = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use crate::shard::tests::operator::{assert_has, durable};
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+    use std::time::Duration;
+
+    #[test]
+    fn a_returning_server_ends_up_with_the_assets_that_exist_now() {
+        for (is_down, by_snapshot) in [(true, false), (true, true), (false, false), (false, true)] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.fill(0..5);
+            for name in ["c", "deleted"] {
+                cluster.add_consumer(durable(name, json!({})));
+            }
+            cluster.consume("c", 5);
+            for name in ["DELETED", "RECREATED"] {
+                cluster.add_stream(json!({ "name": name }));
+                cluster.send(name, "", "old");
+            }
+            if is_down {
+                cluster.kill(2, false)
+            } else {
+                cluster.cut_off(2, true)
+            }
+            cluster.seconds(12);
+
+            for call in [
+                "STREAM.DELETE.DELETED",
+                "STREAM.DELETE.RECREATED",
+                "CONSUMER.DELETE.S.c",
+                "CONSUMER.DELETE.S.deleted",
+            ] {
+                cluster.call_ok(call, Value::Null);
+            }
+            cluster.add_stream(json!({ "name": "PASSING" }));
+            cluster.try_consumer("PASSING", durable("c", json!({})));
+            cluster.call_ok("STREAM.DELETE.PASSING", Value::Null);
+            cluster.add_stream(json!({ "name": "RECREATED", "storage": "memory" }));
+            cluster.update("RECREATED", json!({ "subjects": ["updated"] }));
+            cluster.send("updated", "", "new");
+            cluster.add_consumer(json!({}));
+            cluster.consume("c", 1);
+            if by_snapshot {
+                cluster.discard_log(None);
+            }
+            if is_down {
+                cluster.start(2)
+            } else {
+                cluster.cut_off(2, false)
+            }
+
+            for restarts in [false, true] {
+                if restarts {
+                    cluster.kill(2, false);
+                    cluster.start(2);
+                }
+                cluster.seconds(12);
+                assert_eq!(cluster.settled("RECREATED"), [0, 1, 2]);
+                assert_eq!(cluster.content("RECREATED"), ["new"]);
+                cluster.assert_on_replicas(
+                    "S.c",
+                    json!({ "ack_floor": { "stream_seq": 1 }, "delivered": { "stream_seq": 1 } }),
+                );
+                assert_eq!(
+                    ["DELETED", "PASSING", "S.deleted"].map(|asset| cluster.hosts(asset).len()),
+                    [0; 3]
+                );
+                assert_eq!(cluster.health_problem(2), None);
+            }
+            cluster.make_leader("RECREATED", 2);
+            assert_has!(cluster.info("RECREATED")["config"], { "storage": "memory", "subjects": ["updated"] });
+        }
+    }
+
+    #[test]
+    fn the_cluster_goes_on_without_its_leader() {
+        let mut cluster = TestCluster::new(3);
+        let leader = cluster.meta_leader().expect("a leader");
+        let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
+        cluster.kill(leader, false);
+        cluster.wait_until("another leader", |cluster| {
+            cluster.meta_leader().is_some_and(|new| new != leader)
+        });
+        // Until then, the only replica could be placed on the server that is gone.
+        cluster.wait_until("the loss is noticed", |cluster| {
+            let meta = cluster.meta_of(cluster.meta_leader().expect("a leader"));
+            !meta.nodes.is_online(crate::meta::nodes::peer_id(&format!("s{leader}")))
+        });
+        cluster.api(other, "STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);
+        cluster.start(leader);
+        cluster.run_for(Duration::from_secs(15));
+        assert_eq!(cluster.api(leader, "STREAM.NAMES", "")["streams"], json!(["S"]));
+        cluster.api(third, "STREAM.DELETE.S", "");
+    }
+
+    #[test]
+    fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
+        use crate::entries::{consumer, stream};
+        use crate::raft::types::{Entry, EntryKind};
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.fill(0..3);
+        assert_eq!(cluster.fetch("c", 2).len(), 2);
+        let delete = stream::Delete {
+            requested: stream::ClientRequest::default(),
+            sequence: 3,
+            no_erase: true,
+        };
+        let of_stream =
+            stream::encode_all([stream::StreamOp::Delete(delete)].into_iter()).expect("an entry");
+        let of_consumer = consumer::encode_all(&[jetstream::consumer::ConsumerOp::Acked {
+            consumer: 1.into(),
+            stream: 1.into(),
+        }]);
+        for (asset, operations) in [("S", of_stream), ("S.c", of_consumer)] {
+            let removal = Entry { kind: EntryKind::RemovePeer, data: "stranger".into() };
+            let normal = operations.into_iter().map(|data| Entry { kind: EntryKind::Normal, data });
+            cluster.with_leader(asset, |raft, time, effects| {
+                let entries = [removal].into_iter().chain(normal);
+                raft.propose(raft.hard_state().term, entries, time, effects).expect("it leads");
+            });
+        }
+        assert_eq!(cluster.content("S"), numbers(0..2));
+        // A leader knows its own operations before they are committed, so it shows this one only as a follower.
+        cluster.step_down("S.c");
+        cluster.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct Reconciler {
 
 impl Reconciler {
     /// Queues work behind all earlier tasks.
-    pub fn add_task(
+    pub(crate) fn add_task(
         &mut self,
         task: impl FnOnce(&mut Reconciler, &mut ClusterContext<'_>) + Send + 'static,
     ) {
@@ -42,12 +42,12 @@ impl Reconciler {
     }
 
     /// Whether [`Reconciler::run_tasks`] has something to do.
-    pub fn has_work(&self, meta: &Meta) -> bool {
+    pub(crate) fn has_work(&self, meta: &Meta) -> bool {
         self.queue.is_ready(meta.in_flight())
     }
 
     /// Runs tasks until the turn is over.
-    pub fn run_tasks(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn run_tasks(&mut self, cx: &mut ClusterContext<'_>) {
         if !self.has_work(cx.meta) {
             return;
         }
@@ -64,7 +64,7 @@ impl Reconciler {
     }
 
     /// Queues a task for each of these streams. It gets the assignment of its time, unless the stream was deleted.
-    pub fn add_stream_tasks(
+    pub(crate) fn add_stream_tasks(
         &mut self,
         streams: Vec<Arc<StreamAssignment>>,
         task: impl Fn(&mut Reconciler, &StreamAssignment, &mut ClusterContext<'_>)
@@ -84,7 +84,7 @@ impl Reconciler {
     }
 
     /// Proposes a stream's new assignment, and what follows from it for its consumers.
-    pub fn propose_stream_change(
+    pub(crate) fn propose_stream_change(
         &mut self,
         mut new: StreamAssignment,
         cx: &mut ClusterContext<'_>,
@@ -142,7 +142,12 @@ impl Reconciler {
     }
 
     /// Handles a group leader's request for the next step towards its desired state.
-    pub fn reconcile(&mut self, asset: &Asset, request: &Reconcile, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn reconcile(
+        &mut self,
+        asset: &Asset,
+        request: &Reconcile,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let Ok(stream) = cx.meta.planned_stream(&asset.account, &asset.stream) else { return };
         if stream.stream.unsupported().is_some() || request.term == 0 {
             return;
@@ -186,7 +191,7 @@ impl Reconciler {
 
     /// Replaces the peers that have left the meta group and fills missing replicas, on `newcomer` alone if there
     /// is one.
-    pub fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn heal_streams(&mut self, newcomer: Option<PeerId>, cx: &mut ClusterContext<'_>) {
         let streams = supported_streams(cx);
         self.add_stream_tasks(streams, move |reconciler, old, cx| {
             reconciler.heal(old, newcomer, cx)
@@ -350,4 +355,93 @@ fn next_group(
         group.peers.sort_by_key(|peer| stays.contains(peer));
     }
     Some(group)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::meta::assignment::ConsumerAssignment;
+    use crate::meta::nodes::peer_id;
+    use crate::meta::op::Op;
+    use crate::shard::tests::large_streams::{CONSUMERS, crowded};
+    use crate::shard::tests::membership::{change_meta_leader, dismiss};
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::json;
+
+    /// The meta leader used to give all consumers their new peers in one step.
+    #[test]
+    fn consumers_get_their_peers_in_parts_and_from_the_next_meta_leader() {
+        let mut cluster = crowded(1);
+        cluster.shorten_turns();
+        let moving = |cluster: &TestCluster| {
+            let consumers =
+                cluster.assignments().stream("A", "S").expect("the stream").consumers.values();
+            consumers.filter(|it| it.group.desired.is_some() || it.group.peers.len() > 1).count()
+        };
+        let host = cluster.leader("S");
+        cluster.make_meta_leader((host + 1) % 3);
+        let mut config = json!(cluster.assignment("S").stream.config);
+        config["num_replicas"] = json!(3);
+        cluster.publish(host, "$JS.API.STREAM.UPDATE.S", "updated", "", &config.to_string());
+        cluster.settle_until(|cluster| moving(cluster) > 0);
+        assert!((1..CONSUMERS / 2).contains(&moving(&cluster)), "{}", moving(&cluster));
+        cluster.kill((host + 1) % 3, false);
+        cluster.start((host + 1) % 3);
+        assert_eq!(cluster.settled("S"), [0, 1, 2]);
+        assert_eq!((moving(&cluster), cluster.settled("S.c69")), (CONSUMERS, vec![0, 1, 2]));
+        cluster.update("S", json!({ "num_replicas": 1 }));
+        assert_eq!((cluster.settled("S").len(), moving(&cluster)), (1, 0));
+        assert_eq!(cluster.consume("c69", 1), ["for the last"]);
+    }
+
+    #[test]
+    fn consumers_follow_a_peer_that_returns_between_two_parts() {
+        let mut cluster = TestCluster::new(4);
+        cluster.add_stream(json!({}));
+        (0..8).for_each(|n| {
+            _ = cluster
+                .add_consumer(json!({ "name": format!("c{n}") , "durable_name": format!("c{n}") }))
+        });
+        cluster.shorten_turns();
+        let (leader, peers) = (cluster.leader("S"), cluster.settled("S"));
+        let followers = peers.iter().filter(|peer| **peer != leader);
+        let meta_leader = cluster.meta_leader().expect("a meta leader");
+        // The only server that can replace the second is the first.
+        let spare = (0..4).filter(|peer| !peers.contains(peer));
+        for peer in followers.take(1).copied().chain(spare) {
+            let body = json!({ "peer": format!("s{peer}") }).to_string();
+            cluster.publish(meta_leader, "$JS.API.STREAM.PEER.REMOVE.S", "removed", "", &body);
+        }
+        assert_eq!(cluster.settled("S"), peers);
+        assert_eq!((cluster.settled("S.c7"), cluster.hosts("S.c7")), (peers.clone(), peers));
+    }
+
+    #[test]
+    fn a_new_meta_leader_fills_a_replica_that_the_last_one_found_no_server_for() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster.make_meta_leader(0);
+        cluster.drop_messages("ID3.STATSZ", Some(0));
+        cluster.add_server();
+        cluster.seconds(5);
+        dismiss(&mut cluster, "SERVER.EVACUATE", 2);
+        assert_eq!(cluster.settled("S"), [0, 1]);
+        cluster.make_meta_leader(1);
+        cluster.drop_nothing();
+        cluster.seconds(11);
+        assert_eq!([cluster.settled("S"), cluster.settled("S.c")], [[0, 1, 3]; 2]);
+    }
+
+    #[test]
+    fn a_new_meta_leader_brings_a_consumer_back_to_the_peers_of_its_stream() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        let mut stray: ConsumerAssignment =
+            (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
+        stray.group.peers[2] = peer_id("removed long ago");
+        cluster.propose_to_meta(&Op::AssignConsumer(stray));
+        cluster.seconds(1);
+        change_meta_leader(&mut cluster);
+        assert_eq!(cluster.settled("S.c"), [0, 1, 2]);
+    }
 }

@@ -46,7 +46,7 @@ impl Report {
     }
 
     /// Handles a failure report on the meta leader.
-    pub fn handle(self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn handle(self, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.meta.planned().stream(&self.account, &self.stream) else {
             return;
         };

@@ -42,24 +42,24 @@ pub(crate) struct MetaSnapshots {
 
 impl MetaSnapshots {
     /// Schedules a snapshot, the later the more it costs.
-    pub fn record_change(&mut self, now: Time) {
+    pub(crate) fn record_change(&mut self, now: Time) {
         let bytes = u32::try_from(self.bytes).unwrap_or(u32::MAX);
         let delay = (SNAPSHOT_DELAY_PER_BYTE * bytes).clamp(SNAPSHOT_DELAY.0, SNAPSHOT_DELAY.1);
         self.due.get_or_insert(now + delay);
     }
 
     /// Makes the next tick compare the log with the thresholds.
-    pub fn check_now(&mut self) {
+    pub(crate) fn check_now(&mut self) {
         self.due = Some(Time::ZERO);
     }
 
     /// Records the size of a snapshot that was read.
-    pub fn restored(&mut self, bytes: usize) {
+    pub(crate) fn restored(&mut self, bytes: usize) {
         self.bytes = bytes;
     }
 
     /// Starts a task that encodes a snapshot, if that is due.
-    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         if self.due.take_if(|due| *due <= cx.time).is_some()
             && is_log_long(cx)
             && let Some(applied) = snapshot_index(cx)
@@ -75,14 +75,14 @@ impl MetaSnapshots {
     }
 
     /// Takes a snapshot at once, which takes long with many assignments.
-    pub fn take(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn take(&mut self, cx: &mut ClusterContext<'_>) {
         if let Some(applied) = snapshot_index(cx) {
             self.install(applied, cx.meta.assignments().snapshot(), cx);
         }
     }
 
     /// Installs the snapshot that a task has encoded.
-    pub fn encoded(&mut self, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn encoded(&mut self, data: Vec<u8>, cx: &mut ClusterContext<'_>) {
         if let Some(index) = self.encoding.take() {
             self.install(index, data, cx);
         }

@@ -53,7 +53,7 @@ pub(crate) struct Meta {
 
 impl Meta {
     /// The state before the log of the group `id` is replayed.
-    pub fn new(id: GroupId) -> Meta {
+    pub(crate) fn new(id: GroupId) -> Meta {
         Meta {
             id,
             assignments: Assignments::recovering(),
@@ -70,58 +70,58 @@ impl Meta {
         }
     }
 
-    pub fn id(&self) -> GroupId {
+    pub(crate) fn id(&self) -> GroupId {
         self.id
     }
 
     /// The committed assignments.
-    pub fn assignments(&self) -> &Assignments {
+    pub(crate) fn assignments(&self) -> &Assignments {
         &self.assignments
     }
 
     /// The assignments including proposals in flight. New requests are validated against these.
-    pub fn planned(&self) -> &Assignments {
+    pub(crate) fn planned(&self) -> &Assignments {
         self.proposed.as_ref().unwrap_or(&self.assignments)
     }
 
     /// The entries that this leader has proposed and not applied yet.
-    pub fn in_flight(&self) -> &VecDeque<Index> {
+    pub(crate) fn in_flight(&self) -> &VecDeque<Index> {
         &self.in_flight
     }
 
     /// Whether this server is the leader, and ready to serve.
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.leads.is_some()
     }
 
     /// The term in which it leads.
-    pub fn term(&self) -> Option<Term> {
+    pub(crate) fn term(&self) -> Option<Term> {
         self.leads.map(|(term, _)| term)
     }
 
     /// Since when it leads.
-    pub fn leader_since(&self) -> Option<Timestamp> {
+    pub(crate) fn leader_since(&self) -> Option<Timestamp> {
         self.leads.map(|(_, since)| since)
     }
 
-    pub fn leader(&self) -> Option<PeerId> {
+    pub(crate) fn leader(&self) -> Option<PeerId> {
         self.leader
     }
 
     /// The error that stopped this server from applying meta entries.
-    pub fn failure(&self) -> Option<&str> {
+    pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
     /// Whether this server listens for a leader, and has none although it has run for a while.
-    pub fn is_leaderless(&self, groups: &Groups, now: Time) -> bool {
+    pub(crate) fn is_leaderless(&self, groups: &Groups, now: Time) -> bool {
         self.leader.is_none()
             && self.opened.is_some_and(|opened| opened + LEADERLESS_AFTER < now)
             && !groups.has_failed_log(self.id)
     }
 
     /// The assignment of a stream, proposals in flight included.
-    pub fn planned_stream(
+    pub(crate) fn planned_stream(
         &self,
         account: &str,
         stream: &str,
@@ -131,7 +131,7 @@ impl Meta {
     }
 
     /// The assignment of a consumer, proposals in flight included, without the request that made it.
-    pub fn planned_consumer(
+    pub(crate) fn planned_consumer(
         &self,
         account: &str,
         stream: &str,
@@ -143,7 +143,7 @@ impl Meta {
     }
 
     /// The assigned group of an asset, and the number of replicas that it should have.
-    pub fn assigned_group(&self, asset: &Asset, nodes: &Nodes) -> Option<(&Group, usize)> {
+    pub(crate) fn assigned_group(&self, asset: &Asset, nodes: &Nodes) -> Option<(&Group, usize)> {
         let stream = self.assignments().stream(&asset.account, &asset.stream)?;
         let parent = &stream.assignment;
         let Some(name) = &asset.consumer else { return Some((&parent.group, parent.replicas())) };
@@ -158,7 +158,7 @@ impl Meta {
 
     /// Whether a consumer is moving to the target peers of its stream without a desired state, because the stream
     /// has a peer of version 2.14. The stream can have one nevertheless: a Go leader of version 2.15 asks for it.
-    pub fn follows_in_the_old_way(
+    pub(crate) fn follows_in_the_old_way(
         &self,
         consumer: &ConsumerAssignment,
         stream: &StreamAssignment,
@@ -175,7 +175,7 @@ impl Meta {
     }
 
     /// Why no server can answer for an asset, as far as the meta leader knows.
-    pub fn check_available(&self, asset: &Asset, nodes: &Nodes) -> Result<(), ApiError> {
+    pub(crate) fn check_available(&self, asset: &Asset, nodes: &Nodes) -> Result<(), ApiError> {
         let stream = self.planned().stream(&asset.account, &asset.stream);
         let stream = stream.ok_or(ErrorKind::StreamNotFound)?;
         let is_offline = |group: &Group| !group.peers.iter().any(|p| nodes.is_online(*p));
@@ -197,7 +197,7 @@ impl Meta {
     }
 
     /// Keeps a stream shard's copy current. Changes that do not come from the log replace what it knows.
-    pub fn follow(&mut self, changes: &[Change], origin: Origin) {
+    pub(crate) fn follow(&mut self, changes: &[Change], origin: Origin) {
         match origin {
             Origin::Log => {}
             Origin::Recovery => self.assignments = Assignments::default(),
@@ -207,7 +207,7 @@ impl Meta {
     }
 
     /// Records operations that this leader has proposed in the log entries `entries`.
-    pub fn record_proposals(&mut self, ops: Vec<Op>, entries: impl Iterator<Item = Index>) {
+    pub(crate) fn record_proposals(&mut self, ops: Vec<Op>, entries: impl Iterator<Item = Index>) {
         self.in_flight.extend(entries);
         let planned = self.proposed.get_or_insert_with(|| self.assignments.clone());
         for op in ops {

@@ -1,4 +1,6 @@
 //! Advisories about leaders, quorums and members.
+//!
+//! Invariant: an advisory is built only if its subject has interest, and only the system account's copy names the account.
 
 use super::info::ClusterView;
 use crate::shard::ClusterContext;
@@ -90,5 +92,71 @@ fn advise_group(
             fields
         };
         Advisory { subject: &subject, kind: &kind }.publish(account, fields, cx);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use crate::shard::tests::inspection::figures;
+    use crate::shard::tests::script::text;
+    use crate::shard::tests::stream_api::advisories;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+
+    #[test]
+    fn each_step_in_the_life_of_a_stream_has_one_advisory() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::new(3);
+            let inbox = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.*.S");
+            let created = &["STREAM.CREATED", "STREAM.LEADER_ELECTED"][..replicas.min(2)];
+            cluster.add_stream(json!({ "num_replicas": replicas }));
+            assert_eq!(advisories(&mut cluster, inbox), created);
+            cluster.update("S", json!({ "max_msgs": 1_000 }));
+            assert_eq!(advisories(&mut cluster, inbox), ["STREAM.UPDATED"]);
+            let (backup, chunks) = crate::shard::tests::features::back_up(&mut cluster);
+            assert_eq!(
+                advisories(&mut cluster, inbox),
+                ["STREAM.SNAPSHOT_COMPLETE", "STREAM.SNAPSHOT_CREATE"]
+            );
+            cluster.call_ok("STREAM.DELETE.S", Value::Null);
+            assert_eq!(advisories(&mut cluster, inbox), ["STREAM.DELETED"]);
+            crate::shard::tests::features::restore(&mut cluster, &backup["config"], &chunks);
+            let restored =
+                [created, &["STREAM.RESTORE_COMPLETE", "STREAM.RESTORE_CREATE"]].concat();
+            assert_eq!(advisories(&mut cluster, inbox), restored);
+        }
+    }
+
+    #[test]
+    fn advisories_tell_a_hand_over_from_the_loss_of_the_quorum() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let follower = cluster.followers("S")[0];
+        let advisories = cluster.subscribe((follower + 1) % 3, "$JS.EVENT.ADVISORY.STREAM.>");
+        // A hand-over is no loss of the quorum, however long the group is watched.
+        cluster.hand_over("S", follower);
+        cluster.seconds(30);
+        let subjects = |cluster: &mut TestCluster| {
+            cluster.take(advisories).iter().map(|found| text(&found.subject)).collect::<Vec<_>>()
+        };
+        assert_eq!(subjects(&mut cluster), ["$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.S"]);
+        cluster.kill(follower, false);
+        cluster.kill((follower + 2) % 3, false);
+        cluster.seconds(30);
+        assert_eq!(subjects(&mut cluster), ["$JS.EVENT.ADVISORY.STREAM.QUORUM_LOST.S"]);
+    }
+
+    #[test]
+    fn a_restart_of_all_servers_reports_no_lost_quorum_and_no_long_silence() {
+        let mut cluster = TestCluster::new(3);
+        let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.QUORUM_LOST.*");
+        let created = cluster.try_stream(json!({ "name": "S", "num_replicas": 3 }));
+        cluster.restart_all(false);
+        for info in [created, cluster.info_of("S")] {
+            let silences = figures(&info["cluster"], "replicas/0/active replicas/1/active");
+            assert!(silences.iter().all(|nanos| *nanos < 2_000_000_000), "{silences:?}");
+        }
+        assert!(cluster.take(advisories).is_empty());
     }
 }

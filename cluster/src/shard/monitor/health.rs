@@ -5,6 +5,8 @@
 //!
 //! Unlike the reference, a replica whose group has no leader is not healthy: a rolling restart that went on at that
 //! moment could take the group's quorum away.
+//!
+//! Invariant: a check in several parts visits every asset that exists from its first part to its last.
 
 use super::info::ClusterView;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -317,4 +319,93 @@ fn awaited_peers(view: ClusterView<'_>, id: GroupId) -> String {
              remove the servers that are lost for good",
         view.nodes.names(&awaited)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::HealthCheck;
+    use crate::shard::tests::operator::assert_has;
+    use crate::shard::tests::repair::{at_rest, damage, payloads};
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+
+    #[test]
+    fn a_replica_is_unhealthy_from_the_moment_it_finds_damage_until_it_is_repaired() {
+        let mut cluster = at_rest(json!({}));
+        let follower = cluster.followers("S")[0];
+        damage(&cluster, follower, 4);
+        cluster.mute(&["$JSC.R."]);
+        let member = cluster.member(follower);
+        let replica = member
+            .engine()
+            .hosted("A", "S")
+            .and_then(|id| member.engine_mut().replica(id))
+            .expect("a replica");
+        assert!(replica.is_lost(5.into()));
+        for _ in 0..2 {
+            let problem = cluster.health_problem(follower).expect("a problem");
+            assert!(problem.contains("awaits the repair of messages between 5 and 5"), "{problem}");
+            cluster.seconds(10);
+        }
+        cluster.mute(&[]);
+        cluster.converge();
+        assert_eq!(cluster.content("S"), payloads());
+    }
+
+    #[test]
+    fn a_replica_is_unhealthy_while_it_catches_up_and_follows_a_purge_meanwhile() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.take_down(2);
+        cluster.fill(0..10);
+        cluster.discard_log(Some("S"));
+        cluster.drop_messages("$JSC.SYNC", None);
+        cluster.start(2);
+        cluster.seconds(5);
+        assert!(
+            cluster.health_problem(2).is_some_and(|problem| problem.contains("stream catching up"))
+        );
+        cluster.call_ok("STREAM.PURGE.S", Value::Null);
+        cluster.drop_nothing();
+        cluster.settled("S");
+        cluster.seconds(5);
+        assert_eq!(cluster.health_problem(2), None);
+        cluster.make_leader("S", 2);
+        assert_has!(cluster.info("S")["state"], { "messages": 0, "first_seq": 11 });
+    }
+
+    #[test]
+    fn health_is_checked_in_parts_and_misses_no_consumer() {
+        const MANY: usize = 530;
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+        let host = cluster.hosts("S")[0];
+        let requests: Vec<_> = (0..MANY)
+        .map(|number| {
+            let config = json!({ "durable_name": format!("c{number}"), "mem_storage": true, "num_replicas": 1 });
+            (format!("CONSUMER.CREATE.S.c{number}"), json!({ "stream_name": "S", "config": config }))
+        })
+        .collect();
+        assert_eq!(cluster.call_at_once(&requests), [0; MANY]);
+        cluster.seconds(6);
+        assert_eq!(cluster.health_problem(host), None);
+        let (mut check, mut calls) = (HealthCheck::default(), 0);
+        let shard = cluster.holder(host, "S");
+        let stream = cluster.shards(host)[shard].engine().hosted("A", "S").expect("it runs");
+        cluster.drive_all(host, |member, now, out| {
+            for number in 0..MANY {
+                let id = member.engine().hosted_consumer(stream, &format!("c{number}"));
+                member.engine_mut().remove_hosted_consumer(id, None, now, out);
+            }
+        });
+        while !check.is_done {
+            cluster.shards(host)[shard].check_assets(
+                ["", "", ""],
+                &Default::default(),
+                &mut check,
+                cluster.now,
+            );
+            calls += 1;
+        }
+        assert_eq!((calls, check.problems.len()), (2, MANY));
+    }
 }

@@ -40,7 +40,7 @@ pub(crate) struct ClusterView<'a> {
 
 impl<'a> ClusterView<'a> {
     /// The view between calls from the driver.
-    pub fn new(
+    pub(crate) fn new(
         assets: &'a Assets,
         services: &'a Services,
         engine: &'a Shard,
@@ -52,7 +52,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// The view during one.
-    pub fn of(assets: &'a Assets, cx: &'a ClusterContext<'_>) -> ClusterView<'a> {
+    pub(crate) fn of(assets: &'a Assets, cx: &'a ClusterContext<'_>) -> ClusterView<'a> {
         let ClusterContext { engine, time, settings, own, groups, nodes, meta, shards, .. } = cx;
         ClusterView {
             engine,
@@ -67,7 +67,7 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    pub fn meta_members(&self) -> &'a [PeerId] {
+    pub(crate) fn meta_members(&self) -> &'a [PeerId] {
         self.shards.meta_members(self.meta, self.groups)
     }
 
@@ -94,7 +94,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// The peers of an asset as this server sees them.
-    pub fn cluster_info(&self, asset: &Asset) -> ClusterInfo {
+    pub(crate) fn cluster_info(&self, asset: &Asset) -> ClusterInfo {
         let name = self.settings.cluster.clone();
         let running = self
             .assets
@@ -127,7 +127,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Info on the given peers of a RAFT group, sorted by name. Only a leader knows the others' progress.
-    pub fn replica_infos(&self, id: GroupId, peers: &[PeerId]) -> Vec<ReplicaInfo> {
+    pub(crate) fn replica_infos(&self, id: GroupId, peers: &[PeerId]) -> Vec<ReplicaInfo> {
         let raft = self.groups.raft(id);
         let progress = raft.map(|raft| raft.replicas()).unwrap_or_default();
         let leader = raft.and_then(|raft| raft.leader());
@@ -228,4 +228,77 @@ pub(crate) fn show_asset(
 pub(crate) fn peer_info(peer: PeerId, nodes: &Nodes) -> ReplicaInfo {
     let (name, offline) = (nodes.name(peer), !nodes.is_online(peer));
     ReplicaInfo { name, offline, peer: peer.to_string(), ..ReplicaInfo::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::reconfiguration::{
+        cancel_move, placed_in, stall_changes, two_clusters,
+    };
+    use crate::shard::tests::scaling::{half_consumed, replicas};
+
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::Disk;
+    use jetstream::util::time::DateTime;
+    use serde_json::{Value, json};
+    use std::path::Path;
+    use std::time::Duration;
+
+    #[test]
+    fn infos_name_the_raft_group_and_its_directory_names_the_asset() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        for (asset, labels) in [
+            ("S", json!({ "account": "A", "stream": "S", "type": "stream" })),
+            ("S.c", json!({ "account": "A", "stream": "S", "consumer": "c", "type": "consumer" })),
+        ] {
+            let group = cluster.info(asset)["cluster"]["raft_group"].clone();
+            let path =
+                Path::new("/js/$SYS/_js_").join(group.as_str().expect("a name")).join("meta.inf");
+            let file = cluster.disk(0).read(&path).expect("a file");
+            assert_eq!(serde_json::from_slice::<Value>(&file).expect("JSON")["metadata"], labels);
+        }
+    }
+
+    #[test]
+    fn the_info_of_a_stream_shows_what_its_scale_up_waits_for() {
+        let mut servers = half_consumed(TestCluster::new(3), replicas(1), json!({}));
+        servers.transit().delay = Duration::from_millis(60);
+        servers.begin_edit(replicas(3));
+        let (host, mut seen) = (servers.leading("S"), Vec::new());
+        for _ in 0..200 {
+            let cluster = servers.api(host, "STREAM.INFO.S", "")["cluster"].take();
+            let all = cluster["replicas"].as_array().into_iter().flatten();
+            let pending = all.filter(|replica| replica["pending"] == true).count();
+            let desired = cluster["desired"]["replicas"].as_array().map_or(0, Vec::len);
+            let status = &cluster["desired"]["status"];
+            let is_adding = status["description"]
+                .as_str()
+                .is_some_and(|text| text.starts_with("adding peer s"));
+            seen.push((desired, status["type"].as_str().map(str::to_owned), is_adding, pending));
+        }
+        assert!(seen.contains(&(3, Some("meta".to_owned()), false, 0)), "{seen:?}");
+        assert!(seen.contains(&(3, Some("membership".to_owned()), true, 1)), "{seen:?}");
+        servers.converge();
+        let cluster = servers.info_of("S")["cluster"].to_string();
+        assert!(!cluster.contains("desired") && !cluster.contains("pending"), "{cluster}");
+    }
+
+    #[test]
+    fn the_desired_state_shows_when_its_target_was_set() {
+        let mut cluster = two_clusters(3);
+        stall_changes(&mut cluster);
+        let before = cluster.now;
+        let created = |cluster: &mut TestCluster| {
+            let shown = cluster.info("S")["cluster"]["desired"]["created"].clone();
+            serde_json::from_value::<DateTime>(shown).expect("a time").to_timestamp()
+        };
+        cluster.update("S", placed_in("C1"));
+        let (moved, replied) = (created(&mut cluster), cluster.now);
+        assert!((before..=replied).contains(&moved));
+        cluster.seconds(5);
+        assert_eq!(created(&mut cluster), moved);
+        cancel_move(&mut cluster);
+        assert!(created(&mut cluster) > replied);
+    }
 }

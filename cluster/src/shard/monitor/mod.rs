@@ -3,6 +3,6 @@
 pub(crate) mod advisories;
 pub(crate) mod health;
 pub(crate) mod info;
-pub(crate) mod peer_changes;
+pub(crate) mod log;
 pub(crate) mod reports;
 pub(crate) mod usage;

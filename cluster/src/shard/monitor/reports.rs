@@ -2,6 +2,8 @@
 //! metrics count as degraded.
 //!
 //! Every report is this server's view. Only a group's leader knows the progress of the other members.
+//!
+//! Invariant: a report only reads, and wakes no quiescent group.
 
 use super::info::ClusterView;
 use crate::meta::Assignments;
@@ -245,7 +247,7 @@ impl ServerShard {
 
 impl ClusterView<'_> {
     /// The peers of a group whose servers are not reachable.
-    pub fn offline_peers(&self, group: &Group) -> Vec<PeerId> {
+    pub(crate) fn offline_peers(&self, group: &Group) -> Vec<PeerId> {
         group.peers.iter().copied().filter(|peer| !self.nodes.is_online(*peer)).collect()
     }
 
@@ -405,5 +407,35 @@ impl ClusterView<'_> {
         });
         let own = self.is_catching_up(id, raft).then_some(self.own);
         followers.map(|follower| follower.peer).chain(own).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+
+    #[test]
+    fn reports_wake_no_group_and_name_the_offline_peer_of_a_stream() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let (leader, follower) = (cluster.leading("S"), cluster.followers("S")[0]);
+        // In the simulation only the meta leader notices that a server has gone.
+        cluster.make_meta_leader(leader);
+        cluster.wait_until("quiescence", |cluster| cluster.awake_members() == 0);
+        let shard = cluster.running(leader);
+        let groups =
+            shard.group_reports(|asset, _| asset.stream == "S", cluster.now).expect("a cluster");
+        assert!(
+            matches!(&groups[..], [it] if it.size == 3 && it.leader == Some(it.id)),
+            "{groups:?}"
+        );
+        assert!(shard.degraded_streams(cluster.now).is_empty());
+        assert_eq!(cluster.awake_members(), 0);
+        cluster.take_down(follower);
+        let degraded = cluster.running(leader).degraded_streams(cluster.now);
+        assert!(
+            matches!(&degraded[..], [it] if it.offline.len() == 1 && !it.unavailable),
+            "{degraded:?}"
+        );
     }
 }

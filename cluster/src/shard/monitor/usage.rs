@@ -33,7 +33,7 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// The number of API responses sent by other servers, and how many were errors.
-    pub fn remote_api_counts(&self, account: &str) -> (u64, u64) {
+    pub(crate) fn remote_api_counts(&self, account: &str) -> (u64, u64) {
         let all = self.remote.get(account).into_iter().flat_map(BTreeMap::values);
         all.fold((0, 0), |(total, errors): (u64, u64), usage| {
             (total.saturating_add(usage.api_total), errors.saturating_add(usage.api_errors))
@@ -41,12 +41,12 @@ impl Usage {
     }
 
     /// Makes the next tick publish all usage, for a server that has just joined.
-    pub fn publish_all(&mut self) {
+    pub(crate) fn publish_all(&mut self) {
         self.repeat_at = Time::ZERO;
     }
 
     /// Drops the usage of a server that was removed from the cluster.
-    pub fn forget_peer(&mut self, peer: PeerId, engine: &mut Shard) {
+    pub(crate) fn forget_peer(&mut self, peer: PeerId, engine: &mut Shard) {
         for (account, peers) in &mut self.remote {
             if peers.remove(&peer).is_some() {
                 engine.accounts().set_remote_usage(account, peers.values());
@@ -54,7 +54,7 @@ impl Usage {
         }
     }
     /// Publishes this server's usage where it has changed, and all of it from time to time.
-    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         let repeats = self.repeat_at <= cx.time;
         if repeats {
             self.repeat_at = cx.time + REPEAT;
@@ -70,7 +70,7 @@ impl Usage {
     }
 
     /// `source` is what follows [`PREFIX`] in the subject.
-    pub fn received(&mut self, source: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
+    pub(crate) fn received(&mut self, source: &str, payload: &[u8], cx: &mut ClusterContext<'_>) {
         let Some((account, peer)) = source.rsplit_once('.') else { return };
         let Some(peer) = peer_of(peer).filter(|peer| *peer != cx.own) else { return };
         let Some(usage) = decode(payload) else {

@@ -69,7 +69,7 @@ pub(crate) struct CatchupSenders {
 
 impl CatchupSenders {
     /// Handles another replica's request for a catch-up or a repair.
-    pub fn start(
+    pub(super) fn start(
         &mut self,
         subject: &str,
         message: &Incoming,
@@ -117,7 +117,12 @@ impl CatchupSenders {
     }
 
     /// Handles the acknowledgement of a message.
-    pub fn acknowledged(&mut self, subject: &str, message: &Incoming, cx: &mut ClusterContext<'_>) {
+    pub(super) fn acknowledged(
+        &mut self,
+        subject: &str,
+        message: &Incoming,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let Some((acks, size)) = subject.rsplit_once('.') else { return };
         let Some(served) = self.senders.get_mut(acks) else { return };
         served.last_seen = cx.time;
@@ -130,7 +135,7 @@ impl CatchupSenders {
     }
 
     /// How many sequences a replica on another server still has to fetch from this one.
-    pub fn lag(&self, group: GroupId, peer: &str) -> Option<u64> {
+    pub(super) fn lag(&self, group: GroupId, peer: &str) -> Option<u64> {
         let mut served = self.senders.values();
         let served = served.find(|served| served.group == group && served.peer == peer)?;
         Some(served.last.next().get().saturating_sub(served.next.get()).max(1))
@@ -148,7 +153,12 @@ impl CatchupSenders {
     }
 
     /// Whether [`CatchupSenders::send`] has something to send.
-    pub fn can_send(&self, streams: &StreamReplicas, services: &Services, engine: &Shard) -> bool {
+    pub(super) fn can_send(
+        &self,
+        streams: &StreamReplicas,
+        services: &Services,
+        engine: &Shard,
+    ) -> bool {
         if self.senders.is_empty() {
             return false;
         }
@@ -164,7 +174,7 @@ impl CatchupSenders {
     }
 
     /// Sends a bounded batch of the messages that other replicas have requested.
-    pub fn send(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+    pub(super) fn send(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         if self.senders.is_empty() {
             return;
         }
@@ -231,7 +241,7 @@ impl CatchupSenders {
     }
 
     /// Stops the senders that are done, unheard, or no longer allowed to send.
-    pub fn stop_finished(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+    pub(super) fn stop_finished(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         let is_over = |served: &CatchupSender| {
             let is_done = served.next > served.last && served.in_flight == 0;
@@ -294,5 +304,141 @@ impl CatchupSender {
         };
         self.next = StreamSequence::new(first.saturating_add(count));
         op.encode().map_err(|error| StoreError::Other(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::entries::stream::StreamOp;
+    use crate::shard::Settings;
+    use crate::shard::tests::operator::assert_has;
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::{Value, json};
+
+    /// Asks the leader of `S` for messages as a replica would; returns the subscription for them.
+    fn request_catch_up(cluster: &mut TestCluster, request: Value) -> usize {
+        let inbox = format!("wiretap.{}", cluster.now.nanos());
+        let (client, sync) = (cluster.subscribe_as_system(0, &inbox), cluster.assignment("S").sync);
+        cluster.publish_as_system(0, &sync, &inbox, request.to_string().as_bytes());
+        cluster.seconds(1);
+        client
+    }
+
+    #[test]
+    fn a_catch_up_sends_a_run_of_missing_sequences_as_one_entry() {
+        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
+        cluster.call_ok("STREAM.PURGE.S", json!({ "seq": 1_000_000 }));
+        cluster.restart_all(false);
+        cluster.send_all(&[("s.a", "", "0"), ("s.a", "", ""), ("s.a", "", "2")]);
+        let wiretap = cluster.subscribe_as_system(0, "$JSC.R.*");
+        cluster.update("S", json!({ "num_replicas": 3 }));
+        cluster.settled("S");
+        assert_eq!(cluster.content("S"), ["0", "", "2"]);
+        assert_has!(cluster.info("S")["state"], { "first_seq": 1_000_000 });
+        let sent = cluster.take(wiretap).len();
+        assert!(
+            (2 * 4..=2 * 5).contains(&sent),
+            "{sent}: for each, a gap at most, the messages and the end"
+        );
+
+        cluster.take_down(2);
+        cluster.fill(0..100);
+        cluster.discard_log(Some("S"));
+        cluster.call_ok("STREAM.PURGE.S", Value::Null);
+        cluster.fill(100..105);
+        cluster.start(2);
+        assert_eq!(cluster.content("S"), numbers(100..105));
+        assert_eq!(cluster.take(wiretap).len(), 2, "the gap and the end");
+    }
+
+    #[test]
+    fn a_leader_serves_a_catch_up_only_from_what_it_has_applied() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.send("s.b", "", "first");
+        cluster.fill(2..100);
+        cluster.send("s.b", "", "last");
+        cluster.call_ok("STREAM.PURGE.S", json!({ "filter": "s.a" }));
+        let request = |sequence: u64, applied: u64| json!({ "peer": "peer", "first_seq": sequence, "last_seq": sequence, "delete_ranges": true, "min_applied": applied });
+        for is_last_deleted in [false, true] {
+            if is_last_deleted {
+                cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 100 }));
+            }
+            let client = request_catch_up(&mut cluster, request(5, 0));
+            let [gap, end] = &cluster.take(client)[..] else { panic!("not two entries") };
+            assert!(matches!(
+                StreamOp::decode(&gap.payload),
+                Ok(StreamOp::Gap { first: 5, count: 1 })
+            ));
+            assert!(end.payload.is_empty());
+        }
+        for (applied, entries) in [(1, 2), (1_000, 0)] {
+            let client = request_catch_up(&mut cluster, request(1, applied));
+            assert_eq!(cluster.take(client).len(), entries);
+        }
+    }
+
+    /// `max_outstanding_catchup` once had no effect.
+    #[test]
+    fn a_catch_up_keeps_to_its_window_and_ends_when_the_replica_reports_an_error() {
+        let mut cluster =
+            TestCluster::with(3, Settings { max_catch_up_bytes: 1_024, ..Settings::default() }, 0);
+        cluster.add_stream(json!({}));
+        cluster.take_down(2);
+        let body = "x".repeat(2_048);
+        cluster.send_all(&[("s.a", "", body.as_str()); 20]);
+        let client = request_catch_up(
+            &mut cluster,
+            json!({ "peer": "peer", "first_seq": 1, "last_seq": 20 }),
+        );
+        for acknowledgement in ["", "an error"] {
+            let [message] = &cluster.take(client)[..] else { panic!("not one message under way") };
+            cluster.publish_as_system(
+                0,
+                &crate::shard::tests::script::text(&message.reply),
+                "",
+                acknowledgement.as_bytes(),
+            );
+            cluster.seconds(1);
+        }
+        assert!(cluster.take(client).is_empty());
+        assert!(
+            !cluster.server_subscriptions().iter().any(|subject| subject.starts_with("$JSC.ACK."))
+        );
+
+        cluster.discard_log(Some("S"));
+        cluster.start(2);
+        assert_eq!(cluster.content("S").len(), 20);
+        assert!(cluster.log().contains("Catchup for stream 'A > S' complete"));
+    }
+
+    #[test]
+    fn more_streams_than_may_catch_up_at_once_refill_a_server_that_is_restarted_meanwhile() {
+        let mut cluster = TestCluster::new(3);
+        let names: Vec<String> = (0..40).map(|n| format!("T{n}")).collect();
+        for name in &names {
+            cluster.add_stream(json!({ "name": name, "num_replicas": 1 }));
+            (0..5).for_each(|n| cluster.publish(0, name, "", "", &n.to_string()));
+            cluster.update(name, json!({ "num_replicas": 3 }));
+        }
+        cluster.converge();
+        cluster.mute(&["$JSC.SYNC."]);
+        for _ in 0..2 {
+            cluster.wipe(1);
+            cluster.start(1);
+            cluster.seconds(8);
+            assert_eq!(cluster.cluster_of(1).work.open_catch_ups(), 32);
+        }
+        cluster.mute(&[]);
+        cluster.converge();
+        for name in &names {
+            let id = cluster.running(1).engine().hosted("A", name).expect("a replica");
+            let stored = cluster.running(1).engine().stream(id).expect("a stream").last_sequence();
+            assert_eq!(stored.get(), 5, "{name} is healthy without its messages");
+        }
+        for name in &names {
+            assert_eq!(cluster.content(name), numbers(0..5));
+        }
     }
 }

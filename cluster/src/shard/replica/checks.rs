@@ -49,20 +49,20 @@ pub(super) struct CheckSchedule {
 
 impl CheckSchedule {
     /// Includes a replica in the next check.
-    pub fn watch(&mut self, id: GroupId) {
+    pub(super) fn watch(&mut self, id: GroupId) {
         self.watched.insert(id);
     }
 
     /// Has a replica checked in the next turn.
-    pub fn check_now(&mut self, id: GroupId) {
+    pub(super) fn check_now(&mut self, id: GroupId) {
         self.unchecked.insert(id);
     }
 
-    pub fn include_quiescent(&mut self) {
+    pub(super) fn include_quiescent(&mut self) {
         self.includes_quiescent = true;
     }
 
-    pub fn deadline(&self) -> Time {
+    pub(super) fn deadline(&self) -> Time {
         if self.unswept.is_empty() && self.unchecked.is_empty() {
             self.check_due
         } else {
@@ -100,7 +100,7 @@ impl CheckSchedule {
 
 impl Replicas {
     /// Does the checks that are due. For `is_settling` see [`trusts_assignments`].
-    pub fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn check(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         for id in cx.work.pulls.take_due(cx.time) {
             if let Some(replica) = self.consumers.get_mut(&id) {
                 replica.send_requests(cx);
@@ -150,7 +150,7 @@ impl Replicas {
     /// Wakes the next groups that have no leader, have lost a partner or disagree with it.
     fn wake_suspects(&self, cx: &mut ClusterContext<'_>) {
         cx.work.wakeups.extend(cx.groups.take_suspects());
-        cx.work.wakeups.set_backlog(cx.groups.has_backlog());
+        cx.work.wakeups.set_backlog(cx.groups.work().has_backlog());
         let now = cx.time;
         for _ in 0..MAX_SWEPT_PER_TURN {
             if !cx.work.wakeups.has_work() {
@@ -228,7 +228,7 @@ impl Replicas {
     }
 
     /// Tells interest and work-queue streams when the assignments become uncertain, or certain again.
-    pub fn follow_assignments(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn follow_assignments(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let trusts = trusts_assignments(is_settling, cx);
         if std::mem::replace(&mut cx.work.trusts_assignments, trusts) == trusts {
             return;
@@ -245,14 +245,14 @@ impl Replicas {
     }
 
     /// Whether [`Replicas::review_streams`] has something to do.
-    pub fn can_review(&self, work: &Worklists, engine: &Shard) -> bool {
+    pub(crate) fn can_review(&self, work: &Worklists, engine: &Shard) -> bool {
         let is_ready =
             |id| self.streams.get(id).is_none_or(|replica| engine.can_apply(replica.stream()));
         work.reviewing.iter().any(is_ready)
     }
 
     /// Runs one step of each pending review of an interest or work-queue stream.
-    pub fn review_streams(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn review_streams(&mut self, cx: &mut ClusterContext<'_>) {
         for id in std::mem::take(&mut cx.work.reviewing) {
             let Some(replica) = self.streams.get(&id) else { continue };
             let waits = !cx.engine.can_apply(replica.stream());
@@ -267,7 +267,7 @@ impl Replicas {
     }
 
     /// Handles a server's announcement that its disk is full. Publishers could use up the reserve before the next check.
-    pub fn record_full_server(&mut self, peer: &[u8], cx: &mut ClusterContext<'_>) {
+    pub(crate) fn record_full_server(&mut self, peer: &[u8], cx: &mut ClusterContext<'_>) {
         if let Ok(peer) = peer.try_into().map(PeerId)
             && cx.nodes.get(peer).is_some()
             && cx.work.full_servers.insert(peer, cx.time)

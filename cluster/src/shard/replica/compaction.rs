@@ -51,16 +51,16 @@ impl Compaction {
 pub(super) struct PendingSnapshot(Option<(Index, Bytes)>);
 
 impl PendingSnapshot {
-    pub fn is_waiting(&self) -> bool {
+    pub(super) fn is_waiting(&self) -> bool {
         self.0.is_some()
     }
 
-    pub fn begin(&mut self, index: Index, state: Bytes) {
+    pub(super) fn begin(&mut self, index: Index, state: Bytes) {
         self.0 = Some((index, state));
     }
 
     /// Returns the snapshot to install, if the sync has succeeded.
-    pub fn end(&mut self, is_synced: bool) -> Option<(Index, Bytes)> {
+    pub(super) fn end(&mut self, is_synced: bool) -> Option<(Index, Bytes)> {
         self.0.take().filter(|_| is_synced)
     }
 }

@@ -97,31 +97,31 @@ impl ConsumerReplica {
     }
 
     /// The consumer's id in the engine.
-    pub fn consumer(&self) -> ConsumerId {
+    pub(crate) fn consumer(&self) -> ConsumerId {
         self.consumer
     }
 
-    pub fn account(&self) -> &str {
+    pub(crate) fn account(&self) -> &str {
         &self.account
     }
 
     /// The name of its group.
-    pub fn group(&self) -> &str {
+    pub(crate) fn group(&self) -> &str {
         &self.group
     }
 
     /// Whether this server leads, and has applied its whole log.
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.leads.is_some()
     }
 
     /// Whether it leads, and has started delivering.
-    pub fn delivers(&self) -> bool {
+    pub(crate) fn delivers(&self) -> bool {
         self.delivers
     }
 
     /// The error that stopped it from applying entries.
-    pub fn failure(&self) -> Option<&str> {
+    pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
@@ -239,7 +239,7 @@ impl ConsumerReplica {
         }
     }
 
-    pub fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn fail(&mut self, error: String, cx: &mut ClusterContext<'_>) {
         let text = format!("JetStream consumer {} critical write error: {error}", self.label);
         cx.out.log(Level::Error, &text);
         self.failure.get_or_insert(error);
@@ -342,7 +342,7 @@ impl ConsumerReplica {
     }
 
     /// Installs the snapshot that a task has encoded.
-    pub fn encoded(&mut self, state: Bytes, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn encoded(&mut self, state: Bytes, cx: &mut ClusterContext<'_>) {
         if let Some(index) = self.encoding.take() {
             cx.groups.install_snapshot(self.id, index, state, cx.time, cx.out);
         }
@@ -404,5 +404,106 @@ impl ConsumerReplica {
             self.hand_over(Some(successor), cx);
         }
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::script::{SECOND, numbers, text};
+    use crate::shard::tests::test_cluster::TestCluster;
+    use serde_json::json;
+    use std::time::Duration;
+
+    #[test]
+    fn deliveries_and_resets_without_a_quorum_leave_no_trace() {
+        for storage in ["file", "memory"] {
+            let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
+            cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
+            cluster.fill(0..5);
+            assert_eq!(cluster.fetch("c", 2).len(), 2);
+            let leader = cluster.leader("S.c");
+            cluster.cut_off(leader, true);
+            cluster.publish(leader, "$JS.API.CONSUMER.RESET.S.c", "", "", "");
+
+            cluster.pull_at(leader, "c", "alone", json!({ "batch": 3, "expires": SECOND }));
+            cluster.seconds(25);
+            cluster.cut_off(leader, false);
+            cluster.settled("S.c");
+            cluster.make_leader("S.c", leader);
+            assert_eq!(cluster.consume("c", 5), numbers(2..5));
+        }
+    }
+
+    #[test]
+    fn a_leader_whose_stream_lags_keeps_the_delivery_counts() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({ "ack_wait": SECOND / 2 }));
+        let (leader, lagging) = (cluster.leader("S"), cluster.follower("S"));
+        cluster.make_leader("S.c", leader);
+        cluster.drop_messages("$NRG.AE.S-", Some(lagging));
+        cluster.ask(0, "s.a", "0").expect("an acknowledgement");
+        let mut replies = [cluster.fetch("c", 1), cluster.fetch("c", 1)].concat();
+        cluster.make_leader("S.c", lagging);
+        assert!(cluster.fetch("c", 1).is_empty());
+        cluster.drop_nothing();
+        cluster.seconds(2);
+        replies.extend(cluster.fetch("c", 1));
+        let counts = replies.iter().map(|message| text(&message.reply)[12..15].to_owned());
+        assert_eq!(counts.collect::<Vec<_>>(), ["1.1", "2.1", "3.1"]);
+    }
+
+    #[test]
+    fn deliveries_and_confirmations_wait_for_the_quorum() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.add_consumer(json!({ "ack_wait": 60 * SECOND }));
+        cluster.fill(0..2);
+        let first = cluster.fetch("c", 1).pop().expect("a message");
+        let leader = cluster.consumer_leader();
+        cluster.cut_off(leader, true);
+        let inbox = cluster.pull_at(leader, "c", "alone", json!({ "batch": 1 }));
+        cluster.publish(leader, &text(&first.reply), "alone", "", "+ACK");
+        cluster.seconds(25);
+        let last_seen: Vec<String> =
+            cluster.take(inbox).iter().map(|message| text(&message.header)).collect();
+        assert_eq!(last_seen, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
+        cluster.cut_off(leader, false);
+        cluster.seconds(40);
+        assert_eq!(cluster.consume("c", 2), numbers(0..2));
+    }
+
+    #[test]
+    fn a_watcher_gets_no_replaced_value_after_a_restart() {
+        let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 2 }));
+        (0..5).for_each(|n| cluster.fill(n..n + 1));
+        let inbox = cluster.subscribe(0, "watch");
+        cluster.add_consumer(json!({
+        "deliver_subject": "watch", "deliver_policy": "last_per_subject", "filter_subject": "s.>",
+        "ack_policy": "none", "num_replicas": 1, "mem_storage": true,
+    }));
+        cluster.restart_all(true);
+        let values: Vec<String> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
+        assert_eq!(values, ["4", "4"]);
+    }
+
+    #[test]
+    fn order_per_key_holds_while_the_stream_is_replayed() {
+        for replicas in [1, 3] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({
+                "num_replicas": replicas, "ack_wait": 600 * SECOND,
+                "metadata": { "max_ack_pending_per_subject": "1" },
+            }));
+            cluster.fill(0..10);
+            let first = cluster.fetch("c", 10);
+            cluster.run_for(Duration::from_millis(500));
+            // The consumer elects its leader first.
+            cluster.mute(&["$NRG.V.S-"]);
+            cluster.restart_all(true);
+            cluster.mute(&[]);
+            cluster.seconds(20);
+            assert_eq!(cluster.fetch("c", 10).len(), 0, "R{replicas}");
+            cluster.ask(0, &text(&first[0].reply), "+ACK").expect("a confirmation");
+            assert_eq!(cluster.consume("c", 10), ["1"]);
+        }
     }
 }

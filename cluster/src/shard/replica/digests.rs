@@ -87,7 +87,7 @@ pub(crate) struct ReplicaDigest {
 
 impl ReplicaDigest {
     /// Returns the work for a [`Marker::Digest`], which must run before the next entry is applied.
-    pub fn begin(
+    pub(super) fn begin(
         &mut self,
         id: u64,
         from: u64,
@@ -106,13 +106,13 @@ impl ReplicaDigest {
     }
 
     /// The digest for a [`Marker::Compare`] and whether it matches, if this replica has a hash.
-    pub fn compare(&self, id: u64, hash: u64) -> Option<(Digest, bool)> {
+    pub(super) fn compare(&self, id: u64, hash: u64) -> Option<(Digest, bool)> {
         let digest = self.result(id)?;
         Some((digest, digest.hash? == hash))
     }
 
     /// Whether a difference should be reported now: a large stream may differ in every part.
-    pub fn may_report(&mut self, now: Time) -> bool {
+    pub(super) fn may_report(&mut self, now: Time) -> bool {
         let is_due = self.next_report <= now;
         if is_due {
             self.next_report = now + REPORT_INTERVAL;
@@ -134,7 +134,7 @@ pub(crate) struct DigestPass {
 
 impl DigestPass {
     /// Takes the next step in comparing the replicas of the streams that this shard leads.
-    pub fn step(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+    pub(super) fn step(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let pace = cx.settings.scrub;
         let Some(first) = self.due_group(pace, cx.time) else { return };
         let can_compare = |peer: &PeerId| *peer != cx.own && cx.has_extensions(*peer);

@@ -38,12 +38,12 @@ pub(crate) struct DiskReserve {
 
 impl DiskReserve {
     /// A reserve of `bytes` in `dir`. It is allocated once the first log has created `dir`.
-    pub fn new(disk: SharedDisk, dir: &Path, bytes: u64) -> DiskReserve {
+    pub(crate) fn new(disk: SharedDisk, dir: &Path, bytes: u64) -> DiskReserve {
         DiskReserve { disk, dir: dir.to_owned(), bytes, is_allocated: false }
     }
 
     /// Tells the engine whether the disk is full, and the other servers while it is.
-    pub fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         let is_full = self.check();
         cx.engine_context().set_disk_full(is_full);
         if is_full {
@@ -78,7 +78,7 @@ impl DiskReserve {
     }
 
     /// Deletes the file, also one that an earlier process has left.
-    pub fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         if self.bytes > 0 && remove_file(&*self.disk, &self.dir) {
             self.is_allocated = false;
         }
@@ -91,13 +91,13 @@ pub(crate) struct FullServers(BTreeMap<PeerId, Time>);
 
 impl FullServers {
     /// Records an announcement. Returns whether the server has not counted as full before.
-    pub fn insert(&mut self, server: PeerId, now: Time) -> bool {
+    pub(crate) fn insert(&mut self, server: PeerId, now: Time) -> bool {
         self.0.retain(|_, until| now < *until);
         self.0.insert(server, now + FULL_FOR).is_none()
     }
 
     /// Whether a group has a full member, and no majority of others that are online.
-    pub fn are_needed_by(
+    pub(crate) fn are_needed_by(
         &self,
         members: &[PeerId],
         is_online: impl Fn(PeerId) -> bool,

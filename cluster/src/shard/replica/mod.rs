@@ -23,8 +23,8 @@ mod wakeups;
 use super::ClusterContext;
 use super::assets::local_id;
 use super::context::Services;
+use super::groups::GroupEvent;
 use super::groups::job::Opening;
-use super::groups::{GroupEvent, traffic_account};
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
@@ -79,23 +79,23 @@ pub(crate) struct Worklists {
 }
 
 impl Worklists {
-    pub fn repair_counts(&self) -> RepairCounts {
+    pub(crate) fn repair_counts(&self) -> RepairCounts {
         self.repairs
     }
 
     /// Has the next sweep also visit the quiescent groups, because they may belong in another account.
-    pub fn review_traffic_accounts(&mut self) {
+    pub(crate) fn review_traffic_accounts(&mut self) {
         self.checks.include_quiescent();
     }
 
     /// The catch-ups that wait for messages.
     #[cfg(test)]
-    pub fn open_catch_ups(&self) -> usize {
+    pub(crate) fn open_catch_ups(&self) -> usize {
         self.inboxes.len()
     }
 
     /// When [`Replicas::check`] or [`Replicas::propose_changes`] has something to do.
-    pub fn deadline(&self) -> Time {
+    pub(crate) fn deadline(&self) -> Time {
         let wakeups = self.wakeups.has_work().then_some(Time::ZERO);
         let others =
             [self.pulls.deadline(), self.proposers.deadline(), self.reads.deadline(), wakeups];
@@ -119,28 +119,28 @@ pub(crate) struct Replicas {
 
 impl Replicas {
     /// The group of a local stream or consumer, if it is replicated.
-    pub fn group_id(&self, local: impl Into<AssetId>) -> Option<GroupId> {
+    pub(crate) fn group_id(&self, local: impl Into<AssetId>) -> Option<GroupId> {
         self.groups_of.get(&local.into()).copied()
     }
 
     /// The same by name.
-    pub fn group_of(&self, asset: &Asset, engine: &Shard) -> Option<GroupId> {
+    pub(crate) fn group_of(&self, asset: &Asset, engine: &Shard) -> Option<GroupId> {
         self.group_id(local_id(asset, engine)?)
     }
 
-    pub fn stream(&self, id: GroupId) -> Option<&StreamReplica> {
+    pub(crate) fn stream(&self, id: GroupId) -> Option<&StreamReplica> {
         self.streams.get(&id)
     }
 
-    pub fn stream_mut(&mut self, id: GroupId) -> Option<&mut StreamReplica> {
+    pub(crate) fn stream_mut(&mut self, id: GroupId) -> Option<&mut StreamReplica> {
         self.streams.get_mut(&id)
     }
 
-    pub fn consumer(&self, id: GroupId) -> Option<&ConsumerReplica> {
+    pub(crate) fn consumer(&self, id: GroupId) -> Option<&ConsumerReplica> {
         self.consumers.get(&id)
     }
 
-    pub fn consumer_mut(&mut self, id: GroupId) -> Option<&mut ConsumerReplica> {
+    pub(crate) fn consumer_mut(&mut self, id: GroupId) -> Option<&mut ConsumerReplica> {
         self.consumers.get_mut(&id)
     }
 
@@ -149,33 +149,33 @@ impl Replicas {
     }
 
     /// The groups of all streams and consumers.
-    pub fn groups(&self) -> Vec<GroupId> {
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
         self.streams.keys().chain(self.consumers.keys()).copied().collect()
     }
 
     /// The number of replicas.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.groups_of.len()
     }
 
     /// How many streams and consumers here this server does not lead.
-    pub fn follower_counts(&self) -> (usize, usize) {
+    pub(crate) fn follower_counts(&self) -> (usize, usize) {
         let streams = self.streams.values().filter(|replica| !replica.leads()).count();
         (streams, self.consumers.values().filter(|replica| !replica.leads()).count())
     }
 
     /// Whether a client may be waiting for a group. That is taken for granted with a stream.
-    pub fn has_clients(&self, id: GroupId, now: Time) -> bool {
+    pub(crate) fn has_clients(&self, id: GroupId, now: Time) -> bool {
         self.consumer(id).is_none_or(|replica| replica.has_clients(now))
     }
 
     /// How many sequences a replica on another server still has to fetch from this one.
-    pub fn catch_up_lag(&self, id: GroupId, peer: PeerId) -> Option<u64> {
+    pub(crate) fn catch_up_lag(&self, id: GroupId, peer: PeerId) -> Option<u64> {
         self.senders.lag(id, &peer.to_string())
     }
 
     /// See [`StreamReplica::complete_state`].
-    pub fn complete_state(
+    pub(crate) fn complete_state(
         &self,
         stream: &Asset,
         applied: Index,
@@ -185,7 +185,7 @@ impl Replicas {
     }
 
     /// Joins a stream's group. For `is_starting` see [`open_group`].
-    pub fn join_stream(
+    pub(crate) fn join_stream(
         &mut self,
         stream: StreamId,
         assignment: &StreamAssignment,
@@ -202,7 +202,7 @@ impl Replicas {
     }
 
     /// Joins a consumer's group.
-    pub fn join_consumer(
+    pub(crate) fn join_consumer(
         &mut self,
         consumer: ConsumerId,
         assignment: &ConsumerAssignment,
@@ -222,7 +222,7 @@ impl Replicas {
     }
 
     /// Follows a new assignment of a group that stays.
-    pub fn reassign(
+    pub(crate) fn reassign(
         &mut self,
         id: GroupId,
         group: &Group,
@@ -236,7 +236,7 @@ impl Replicas {
     }
 
     /// Leaves the group of a stream or consumer, and removes its log.
-    pub fn leave(&mut self, local: AssetId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn leave(&mut self, local: AssetId, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.groups_of.remove(&local) else { return };
         if let Some(replica) = self.consumers.remove(&id) {
             self.consumer_groups.remove(replica.group());
@@ -259,14 +259,28 @@ impl Replicas {
         commit.is_some_and(|commit| cx.groups.set_sync_interval(id, commit.interval(), cx.now))
     }
 
-    /// Returns whether the group has moved to another account; see [`traffic_account`].
+    /// Moves a group to the account that must carry its messages now. Returns whether it moved.
+    ///
+    /// That is the system account, unless the asset's account has `cluster_traffic: owner` and all
+    /// members can follow that. Each member decides for itself, by the same rule as a Go server.
+    /// Members that disagree do not hear each other, as in a partition.
     fn choose_traffic_account(&self, id: GroupId, cx: &mut ClusterContext<'_>) -> bool {
         let of_stream = self.stream(id).map(StreamReplica::account);
         let owner = of_stream.or_else(|| self.consumer(id).map(ConsumerReplica::account));
-        owner.is_some_and(|owner| traffic_account::choose(id, owner, cx))
+        let Some(owner) = owner else { return false };
+        // A member that has not been heard from does not count: it may never come back.
+        let objects = |peer| cx.nodes.get(peer).is_some_and(|node| node.needs_system_account);
+        let is_owned = cx.engine.accounts().owns_cluster_traffic(owner)
+            && !cx.groups.peers(id).iter().copied().filter(|peer| *peer != cx.own).any(objects);
+        let account = if is_owned { owner } else { &cx.settings.system_account };
+        let moves = cx.groups.traffic_account(id) != account;
+        if moves {
+            cx.groups.move_traffic(id, account, cx.time, cx.out);
+        }
+        moves
     }
 
-    pub fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn on_event(&mut self, id: GroupId, event: GroupEvent, cx: &mut ClusterContext<'_>) {
         if matches!(event, GroupEvent::Opened(_)) {
             self.follow_sync_interval(id, cx);
         }
@@ -279,7 +293,7 @@ impl Replicas {
     }
 
     /// Whether the next record of a group can be applied.
-    pub fn can_apply(&self, id: GroupId, engine: &Shard) -> bool {
+    pub(crate) fn can_apply(&self, id: GroupId, engine: &Shard) -> bool {
         match self.stream(id) {
             Some(replica) => replica.can_apply(engine),
             None => self.consumer(id).is_none_or(ConsumerReplica::can_apply),
@@ -287,7 +301,7 @@ impl Replicas {
     }
 
     /// Applies a group's committed record. Returns whether all of it was applied.
-    pub fn apply(
+    pub(crate) fn apply(
         &mut self,
         id: GroupId,
         record: &Arc<Record>,
@@ -300,7 +314,7 @@ impl Replicas {
     }
 
     /// Follows up on a run of records that a group has applied.
-    pub fn applied(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn applied(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.streams.get_mut(&id) {
             replica.applied(cx);
         } else if let Some(replica) = self.consumers.get_mut(&id) {
@@ -309,14 +323,14 @@ impl Replicas {
     }
 
     /// See [`StreamReplica::update_status`].
-    pub fn update_status(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn update_status(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.streams.get_mut(&id) {
             replica.update_status(cx);
         }
     }
 
     /// Takes a snapshot of a stream or consumer, if its log has entries and all of them are applied.
-    pub fn compact(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn compact(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if let Some(replica) = self.consumers.get_mut(&id) {
             replica.compact(cx);
         } else if let Some(replica) = self.streams.get_mut(&id) {
@@ -325,14 +339,14 @@ impl Replicas {
     }
 
     /// The same, except for a quiescent consumer with a short log.
-    pub fn compact_if_worthwhile(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn compact_if_worthwhile(&mut self, id: GroupId, cx: &mut ClusterContext<'_>) {
         if self.consumer(id).is_none_or(|replica| replica.is_worth_compacting(cx)) {
             self.compact(id, cx);
         }
     }
 
     /// Steps down in good order, if this server leads a group.
-    pub fn hand_over(
+    pub(crate) fn hand_over(
         &mut self,
         id: GroupId,
         successor: Option<PeerId>,
@@ -349,19 +363,19 @@ impl Replicas {
     }
 
     /// Whether a stalled replica could go on while changes of its assignment wait for its store.
-    pub fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
+    pub(crate) fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
         cx.work.stalled.iter().filter_map(|id| self.stream(*id)).any(|it| it.delays_changes(cx))
     }
 
     /// Resumes the stalled replicas that are ready.
-    pub fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn resume_stalled(&mut self, cx: &mut ClusterContext<'_>) {
         let stalled = cx.work.stalled.iter().copied();
         let ready: Vec<GroupId> = stalled.filter(|id| self.can_resume(*id, cx.engine)).collect();
         ready.into_iter().for_each(|id| self.resume(id, cx));
     }
 
     /// Resumes the records that the end of a turn has cut, as long as this turn lasts.
-    pub fn resume_cut(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn resume_cut(&mut self, cx: &mut ClusterContext<'_>) {
         while !cx.work.cut.is_empty()
             && !cx.out.is_turn_over()
             && let Some(id) = cx.work.cut.pop_first()
@@ -381,14 +395,19 @@ impl Replicas {
     }
 
     /// Passes the result of a job on a stream's store to its replica.
-    pub fn end_store_job(&mut self, id: StreamId, event: ShardEvent, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn end_store_job(
+        &mut self,
+        id: StreamId,
+        event: ShardEvent,
+        cx: &mut ClusterContext<'_>,
+    ) {
         if let Some(replica) = self.group_id(id).and_then(|id| self.streams.get_mut(&id)) {
             replica.end_job(event, cx);
         }
     }
 
     /// Passes a decoded snapshot to its consumer. Returns the group, if the consumer has adopted it.
-    pub fn decoded(
+    pub(crate) fn decoded(
         &mut self,
         mark: JobId,
         state: DecodedState,
@@ -399,12 +418,12 @@ impl Replicas {
     }
 
     /// Takes the result of a job of the scrub.
-    pub fn scrubbed(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
+    pub(crate) fn scrubbed(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
         self.scrub.record(outcome);
     }
 
     /// Handles a message of a catch-up or a list of pull requests; `false` for other subjects.
-    pub fn on_message(
+    pub(crate) fn on_message(
         &mut self,
         subject: &str,
         message: &Incoming,
@@ -432,20 +451,20 @@ impl Replicas {
     }
 
     /// Does one step of each review and of each catch-up that this shard serves.
-    pub fn work(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn work(&mut self, cx: &mut ClusterContext<'_>) {
         self.review_streams(cx);
         self.senders.send(&self.streams, cx);
     }
 
     /// Whether [`Replicas::work`] or [`Replicas::resume_stalled`] has something to do.
-    pub fn has_work(&self, services: &Services, engine: &Shard) -> bool {
+    pub(crate) fn has_work(&self, services: &Services, engine: &Shard) -> bool {
         self.can_review(&services.work, engine)
             || services.work.stalled.iter().any(|id| self.can_resume(*id, engine))
             || self.senders.can_send(&self.streams, services, engine)
     }
 
     /// Checks that replicas, their groups and the engine's streams agree with each other.
-    pub fn check_invariants(&self, work: &Worklists, engine: &Shard) {
+    pub(crate) fn check_invariants(&self, work: &Worklists, engine: &Shard) {
         let streams =
             self.streams.iter().map(|(group, replica)| (group, AssetId::Stream(replica.stream())));
         let consumers =
@@ -498,4 +517,137 @@ fn open_group(
     config.has_only_state = group.scale_up && group.preferred == Some(cx.own);
     cx.groups.open(id, config, Opening::new(id, options, cx.now));
     id
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::operator::assert_has;
+    use crate::shard::tests::script::numbers;
+    use crate::shard::tests::test_cluster::{Profile, TestCluster};
+    use jetstream::api::responses::AccountLimits;
+    use serde_json::json;
+
+    fn owning() -> Profile {
+        Profile { owns_cluster_traffic: true, ..Profile::default() }
+    }
+
+    fn with_consumer(profile: Profile) -> TestCluster {
+        let mut cluster = TestCluster::three_of(profile);
+        cluster.add_stream(json!({}));
+        cluster.add_consumer(json!({}));
+        cluster
+    }
+
+    /// Asserts where the groups of `S` and `S.c` listen, and that the next message goes through both.
+    #[track_caller]
+    fn assert_replicates_in(cluster: &mut TestCluster, account: &str, message: usize) {
+        cluster.converge();
+        let is_system = account == "$SYS";
+        for asset in ["S", "S.c"] {
+            let info = cluster.info_of(asset);
+            assert_has!(info["cluster"], { "traffic_account": account, "system_account": is_system.then_some(true) });
+            let (group, leader) = (cluster.assigned(asset).name, cluster.leading(asset));
+            for server in (0..3).filter(|server| cluster.runs(*server)) {
+                let count = |of_system| {
+                    cluster
+                        .subjects_of(server, of_system)
+                        .iter()
+                        .filter(|s| s.starts_with("$NRG.") && s.ends_with(&group))
+                        .count()
+                };
+                assert_eq!(
+                    (count(is_system), count(!is_system)),
+                    (if server == leader { 4 } else { 2 }, 0)
+                );
+            }
+        }
+        assert!(cluster.subjects_of(cluster.any(), true).contains(&"$NRG.AE._meta_".to_owned()));
+        cluster.fill(message..message + 1);
+        assert_eq!(cluster.consume("c", 2), numbers(message..message + 1));
+    }
+
+    #[test]
+    fn groups_follow_the_setting_of_their_account_without_an_election() {
+        let mut cluster = with_consumer(Profile::default());
+        let elections = |cluster: &TestCluster| cluster.log().matches("cluster new ").count();
+        let before = elections(&cluster);
+        for (round, account) in ["$SYS", "A", "$SYS", "A"].into_iter().enumerate() {
+            cluster
+                .profiles
+                .iter_mut()
+                .for_each(|profile| profile.owns_cluster_traffic = account == "A");
+            cluster.set_limits(AccountLimits::UNLIMITED);
+            assert_replicates_in(&mut cluster, account, round);
+        }
+        assert_eq!(elections(&cluster), before, "{}", cluster.log());
+        cluster.api(0, "STREAM.DELETE.S", "");
+        assert!((0..3).all(|server| cluster.subjects_of(server, false) == ["$JS.API.>"]));
+    }
+
+    #[test]
+    fn a_member_that_cannot_follow_keeps_its_groups_in_the_system_account() {
+        let mut cluster = with_consumer(owning());
+        assert_replicates_in(&mut cluster, "A", 0);
+        for (round, flags, account) in [(1, 3, "$SYS"), (2, 7, "A")] {
+            (cluster.profiles[2].flags, cluster.profiles[2].owns_cluster_traffic) =
+                (flags, flags == 7);
+            cluster.stop(2);
+            cluster.start(2);
+            assert_replicates_in(&mut cluster, account, round);
+        }
+    }
+
+    #[test]
+    fn groups_return_to_their_account_after_a_restart_without_one_member() {
+        let mut cluster = with_consumer(owning());
+        (0..3).for_each(|server| cluster.kill(server, true));
+        (0..2).for_each(|server| cluster.start(server));
+        assert_replicates_in(&mut cluster, "A", 0);
+        cluster.start(2);
+        assert_eq!(cluster.content("S"), numbers(0..1));
+    }
+
+    #[test]
+    fn a_wildcard_in_the_owners_account_does_not_hide_a_lost_leader_from_other_groups() {
+        let mut cluster = with_consumer(owning());
+        let lost = cluster.leading("S");
+        cluster.hand_over("", lost);
+        cluster.subscribe((lost + 1) % 3, "$NRG.>");
+        cluster.seconds(2);
+        cluster.kill(lost, false);
+        cluster.seconds(2);
+        assert!(cluster.meta_leader().is_some(), "{}", cluster.log());
+    }
+
+    #[test]
+    fn a_stream_does_not_store_its_own_replication() {
+        let mut cluster = TestCluster::three_of(owning());
+        cluster.add_stream(json!({ "subjects": ["one", "$NRG.>"], "no_ack": true }));
+        cluster.publish(0, "one", "", "", "1");
+        cluster.seconds(3);
+        let info = cluster.call_ok("STREAM.INFO.S", json!({ "subjects_filter": ">" }));
+        let subjects = info["state"]["subjects"].as_object().expect("subjects");
+        assert!(
+            subjects.contains_key("one") && !subjects.keys().any(|s| s.starts_with("$NRG.")),
+            "{info}"
+        );
+    }
+
+    #[test]
+    fn a_malformed_entry_stops_its_group_and_shows_in_the_health_check() {
+        for (asset, entry, problem) in [
+            ("S", [6, 1, 2, 3], "stream write error"),
+            ("S.c", [255, 1, 2, 3], "consumer write error"),
+            ("", [255, 1, 2, 3], "meta layer apply error"),
+        ] {
+            let mut cluster = TestCluster::with_stream(json!({}));
+            cluster.add_consumer(json!({}));
+            cluster.add_stream(json!({ "name": "T" }));
+            cluster.propose_bytes(asset, &entry);
+            cluster.seconds(10);
+            let problems = [0, 1, 2].map(|server| cluster.health_problem(server));
+            assert!(problems.iter().flatten().any(|found| found.contains(problem)), "{problems:?}");
+            assert_has!(cluster.send("T", "", "other groups go on"), { "seq": 1 });
+        }
+    }
 }

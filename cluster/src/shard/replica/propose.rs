@@ -68,11 +68,11 @@ impl Proposers {
         self.lingering.insert(asset);
     }
 
-    pub fn stop_lingering(&mut self, asset: AssetId) {
+    pub(super) fn stop_lingering(&mut self, asset: AssetId) {
         self.lingering.remove(&asset);
     }
 
-    pub fn deadline(&self) -> Option<Time> {
+    pub(super) fn deadline(&self) -> Option<Time> {
         (!self.lingering.is_empty()).then_some(self.linger_until)
     }
 }
@@ -80,7 +80,7 @@ impl Proposers {
 impl Replicas {
     /// Proposes what the leaders on this server have gathered, as far as their groups have room.
     /// `delays_start` says which new consumers must not propose their start yet.
-    pub fn propose_changes(
+    pub(crate) fn propose_changes(
         &mut self,
         delays_start: impl Fn(ConsumerId, &Shard) -> bool,
         cx: &mut ClusterContext<'_>,
@@ -129,7 +129,7 @@ impl Replicas {
     /// Whether a message for a group is a forwarded proposal that must not get into its log. Every member would stop
     /// at an entry that it cannot read, also after a restart. And a leader counts the messages and deliveries that
     /// are in flight, so only it may propose those.
-    pub fn refuses_forwarded(
+    pub(crate) fn refuses_forwarded(
         &self,
         id: GroupId,
         message: &Incoming,
@@ -157,7 +157,7 @@ impl Replicas {
     }
 
     /// Proposes a client's purge or deletion, if the request is one and this server leads the stream's replicas.
-    pub fn change_stream(
+    pub(crate) fn change_stream(
         &self,
         stream: &str,
         call: &Call<'_>,

@@ -49,14 +49,14 @@ struct Owed {
 
 impl OwedCredit {
     /// Records a large message.
-    pub fn received(&mut self, stream: StreamId, bytes: usize, now: Time) {
+    pub(crate) fn received(&mut self, stream: StreamId, bytes: usize, now: Time) {
         let owed = self.streams.entry(stream).or_default();
         (owed.bytes, owed.received_at) = (owed.bytes.saturating_add(bytes as u64), now);
         self.is_due |= owed.bytes >= MIN_GRANT_BYTES;
     }
 
     /// Lets the publishers of large messages go on, as far as their streams keep up.
-    pub fn grant(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn grant(&mut self, cx: &mut ClusterContext<'_>) {
         let backlog = |id| {
             let stream = cx.engine.stream(id);
             stream.map_or(0, |stream| stream.queued_bytes() + cx.out.unread_bytes(stream.account()))
@@ -94,7 +94,7 @@ impl OwedCredit {
     }
 
     /// Forgets the streams that are idle or gone.
-    pub fn forget_idle(&mut self, now: Time) {
+    pub(crate) fn forget_idle(&mut self, now: Time) {
         self.streams
             .retain(|_, it| it.bytes >= MIN_GRANT_BYTES || now < it.received_at + IDLE_AFTER);
     }

@@ -39,19 +39,19 @@ pub(super) struct NewPulls {
 
 impl NewPulls {
     /// Records that a consumer led by this server has received a pull request.
-    pub fn record(&mut self, id: GroupId, now: Time) {
+    pub(super) fn record(&mut self, id: GroupId, now: Time) {
         if self.groups.is_empty() {
             self.due = now + INTERVAL;
         }
         self.groups.insert(id);
     }
 
-    pub fn deadline(&self) -> Option<Time> {
+    pub(super) fn deadline(&self) -> Option<Time> {
         (!self.groups.is_empty()).then_some(self.due)
     }
 
     /// Takes the consumers whose lists are to be sent now.
-    pub fn take_due(&mut self, now: Time) -> BTreeSet<GroupId> {
+    pub(super) fn take_due(&mut self, now: Time) -> BTreeSet<GroupId> {
         if now < self.due { BTreeSet::new() } else { std::mem::take(&mut self.groups) }
     }
 }

@@ -85,14 +85,14 @@ pub(crate) fn is_strong(stream: StreamId, engine: &Shard) -> bool {
 }
 
 impl Reads {
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         (!self.queues.is_empty()).then_some(self.due)
     }
 
     /// Whether a new consumer may choose its start in the stream of the group `id`. If not, the
     /// changes that are deferred for the stream return when it is worth asking again, and the
     /// consumer's `own` group is checked.
-    pub fn may_start(
+    pub(crate) fn may_start(
         (id, stream): (GroupId, StreamId),
         (name, created): (&str, Timestamp),
         own: Option<GroupId>,
@@ -117,7 +117,7 @@ impl Reads {
     }
 
     /// Forgets the tickets of consumers that have long started, or are gone.
-    pub fn forget_starts(&mut self, now: Time) {
+    pub(crate) fn forget_starts(&mut self, now: Time) {
         self.starts.retain(|_, (_, until)| now < *until + MAX_WAIT);
     }
 
@@ -161,7 +161,7 @@ fn begin(id: GroupId, cx: &mut ClusterContext<'_>) -> Option<Option<ReadTicket>>
 impl Replicas {
     /// Serves a read of a stream that [`is_strong`]: when its group has confirmed it, or at once if it
     /// has no group or a Go member.
-    pub fn read(&self, stream: StreamId, read: Read, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn read(&self, stream: StreamId, read: Read, cx: &mut ClusterContext<'_>) {
         let Some(id) = self.group_id(stream) else { return serve(stream, read, None, cx) };
         let is_full = cx.work.reads.queues.get(&id).is_some_and(|it| it.bytes > MAX_WAITING_BYTES);
         match begin(id, cx) {
@@ -173,13 +173,18 @@ impl Replicas {
     }
 
     /// Sends the refusal of a publish as a [read](Replicas::read).
-    pub fn send_refusal(&self, stream: StreamId, reply: Outbound, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn send_refusal(
+        &self,
+        stream: StreamId,
+        reply: Outbound,
+        cx: &mut ClusterContext<'_>,
+    ) {
         let term = self.group_id(stream).and_then(|id| led_term(cx.groups.raft(id)?));
         self.read(stream, Read::Refusal(reply, term), cx);
     }
 
     /// Serves the reads that are confirmed, and refuses those that have expired, as long as the turn lasts.
-    pub fn serve_reads(&self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn serve_reads(&self, cx: &mut ClusterContext<'_>) {
         if cx.work.reads.queues.is_empty() {
             return;
         }

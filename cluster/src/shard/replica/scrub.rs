@@ -42,7 +42,7 @@ pub(crate) struct ScrubCursor {
 
 impl ScrubCursor {
     /// Starts a job that reads and checks the next block of a replica, when one is due.
-    pub fn start(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn start(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let settings = cx.settings.scrub;
         if cx.time < *self.due.get_or_insert(settings.first_after) {
             return;
@@ -67,7 +67,7 @@ impl ScrubCursor {
     }
 
     /// Handles the result of a scrub job.
-    pub fn end(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn end(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let Some(scrubbed) = self.outcome.take() else { return };
         self.due = Some(cx.time);
         match scrubbed {
@@ -90,7 +90,39 @@ impl ScrubCursor {
     }
 
     /// Keeps the result of a job for [`ScrubCursor::end`].
-    pub fn record(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
+    pub(crate) fn record(&mut self, outcome: StoreResult<Option<Scrubbed>>) {
         self.outcome = Some(outcome);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::repair::{at_rest, counts, damage, payloads};
+    use crate::shard::tests::script::text;
+    use jetstream::disk::Disk;
+    use serde_json::json;
+    use std::path::Path;
+
+    #[test]
+    fn the_scrub_finds_damage_and_just_those_messages_are_fetched() {
+        let mut cluster = at_rest(json!({}));
+        let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.*.S");
+        [0, 7, 19].into_iter().for_each(|number| damage(&cluster, 1, number));
+        cluster.seconds(500);
+        assert_eq!(counts(&mut cluster), [(0, 0), (3, 0), (0, 0)], "{}", cluster.log());
+        let told = cluster.take(advisories).into_iter().map(|advisory| text(&advisory.subject));
+        let told: Vec<String> = told.filter(|subject| subject.contains("REPLICA")).collect();
+        assert_eq!(
+            told,
+            ["DAMAGED", "REPAIRED"]
+                .map(|kind| format!("$JS.EVENT.ADVISORY.STREAM.REPLICA_{kind}.S"))
+        );
+        assert_eq!(cluster.content("S"), payloads());
+        // The files have them too.
+        cluster.kill(1, true);
+        cluster.disk(1).remove_file(Path::new("/js/A/streams/S/msgs/index.db")).ok();
+        cluster.start(1);
+        assert_eq!(cluster.content("S"), payloads());
+        assert_eq!(counts(&mut cluster), [(0, 0); 3]);
     }
 }

@@ -59,7 +59,7 @@ pub(super) struct Wakeups {
 }
 
 impl Wakeups {
-    pub fn extend(&mut self, suspects: Vec<(GroupId, Suspicion)>) {
+    pub(super) fn extend(&mut self, suspects: Vec<(GroupId, Suspicion)>) {
         for (id, why) in suspects {
             let queued = self.urgent.waiting.remove(&id).or(self.ordinary.waiting.remove(&id));
             let earlier = queued.or(self.new.get(&id).copied());
@@ -68,7 +68,7 @@ impl Wakeups {
     }
 
     /// Frees the places of the groups that have a leader.
-    pub fn end_elections(&mut self, now: Time, is_electing: impl Fn(GroupId) -> bool) {
+    pub(super) fn end_elections(&mut self, now: Time, is_electing: impl Fn(GroupId) -> bool) {
         for electing in [&mut self.urgent.electing, &mut self.ordinary.electing] {
             electing.retain(|(id, since)| {
                 now < *since + MIN_ELECTION || (now < *since + MAX_ELECTION && is_electing(*id))
@@ -77,17 +77,17 @@ impl Wakeups {
     }
 
     /// Records whether many logs wait for the disk.
-    pub fn set_backlog(&mut self, has_backlog: bool) {
+    pub(super) fn set_backlog(&mut self, has_backlog: bool) {
         self.ordinary.has_backlog = has_backlog;
     }
 
     /// Whether [`Wakeups::step`] would do something.
-    pub fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.new.is_empty() || self.urgent.has_work() || self.ordinary.has_work()
     }
 
     /// Queues one group, or gives one its turn. `wake` returns whether the group needs its place.
-    pub fn step(
+    pub(super) fn step(
         &mut self,
         now: Time,
         has_clients: impl FnOnce(GroupId) -> bool,

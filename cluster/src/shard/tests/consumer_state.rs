@@ -352,33 +352,6 @@ fn a_stale_state_in_an_assignment_does_not_set_a_consumer_back() {
 }
 
 #[test]
-fn every_kind_of_consumer_goes_when_it_is_inactive() {
-    for replicas in [1, 3] {
-        let mut cluster =
-            TestCluster::with_stream(json!({ "num_replicas": replicas, "retention": "interest" }));
-        cluster.add_durable("later", json!({}));
-        let inbox = cluster.subscribe(0, "heard");
-        for (name, is_durable, subject) in [
-            ("a", false, ""),
-            ("b", false, "nobody"),
-            ("c", true, ""),
-            ("d", true, "nobody"),
-            ("later", true, ""),
-            ("heard", false, "heard"),
-        ] {
-            let durable = if is_durable { name } else { "" };
-            cluster.add_consumer(json!({ "name": name, "durable_name": durable, "deliver_subject": subject, "inactive_threshold": SECOND }));
-        }
-        (0..5).for_each(|n| cluster.fill(n..n + 1));
-        assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["consumers"], json!(["heard"]));
-        assert_eq!(cluster.take(inbox).len(), 5);
-        cluster.unsubscribe(inbox);
-        cluster.seconds(4);
-        assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["total"], 0);
-    }
-}
-
-#[test]
 fn a_consumer_in_use_outlives_the_inactivity_that_its_followers_and_former_leader_see() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..4);

@@ -19,7 +19,7 @@ fn with_messages(retention: &str, count: usize) -> TestCluster {
 }
 
 /// The next message, and where it is acknowledged.
-pub(super) fn next(cluster: &mut TestCluster, server: usize) -> Option<(String, String)> {
+pub(crate) fn next(cluster: &mut TestCluster, server: usize) -> Option<(String, String)> {
     let inbox = cluster.subscribe(server, "next");
     let request = r#"{"batch":1,"expires":3000000000}"#;
     cluster.publish(server, "$JS.API.CONSUMER.MSG.NEXT.S.c", "next", "", request);
@@ -34,7 +34,7 @@ pub(super) fn next(cluster: &mut TestCluster, server: usize) -> Option<(String, 
     None
 }
 
-pub(super) fn consumer_leader(cluster: &mut TestCluster) -> usize {
+pub(crate) fn consumer_leader(cluster: &mut TestCluster) -> usize {
     let leads = |cluster: &mut TestCluster, server| cluster.leads_consumer(server);
     (0..3).find(|server| leads(cluster, *server)).expect("a leader")
 }

@@ -132,26 +132,6 @@ fn an_acknowledgement_in_the_log_without_a_delivery_skips_no_message() {
 }
 
 #[test]
-fn deliveries_and_resets_without_a_quorum_leave_no_trace() {
-    for storage in ["file", "memory"] {
-        let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
-        cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
-        cluster.fill(0..5);
-        assert_eq!(cluster.fetch("c", 2).len(), 2);
-        let leader = cluster.leader("S.c");
-        cluster.cut_off(leader, true);
-        cluster.publish(leader, "$JS.API.CONSUMER.RESET.S.c", "", "", "");
-
-        cluster.pull_at(leader, "c", "alone", json!({ "batch": 3, "expires": SECOND }));
-        cluster.seconds(25);
-        cluster.cut_off(leader, false);
-        cluster.settled("S.c");
-        cluster.make_leader("S.c", leader);
-        assert_eq!(cluster.consume("c", 5), numbers(2..5));
-    }
-}
-
-#[test]
 fn a_new_consumer_reports_where_it_starts_and_what_is_pending() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let start_at = |cluster: &mut TestCluster, name: &str, sequence: u64| {
@@ -254,24 +234,6 @@ fn redeliveries_follow_the_backoff() {
     }
     cluster.seconds(5);
     assert!(cluster.take(inbox).is_empty());
-}
-
-#[test]
-fn a_leader_whose_stream_lags_keeps_the_delivery_counts() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({ "ack_wait": SECOND / 2 }));
-    let (leader, lagging) = (cluster.leader("S"), cluster.follower("S"));
-    cluster.make_leader("S.c", leader);
-    cluster.drop_messages("$NRG.AE.S-", Some(lagging));
-    cluster.ask(0, "s.a", "0").expect("an acknowledgement");
-    let mut replies = [cluster.fetch("c", 1), cluster.fetch("c", 1)].concat();
-    cluster.make_leader("S.c", lagging);
-    assert!(cluster.fetch("c", 1).is_empty());
-    cluster.drop_nothing();
-    cluster.seconds(2);
-    replies.extend(cluster.fetch("c", 1));
-    let counts = replies.iter().map(|message| text(&message.reply)[12..15].to_owned());
-    assert_eq!(counts.collect::<Vec<_>>(), ["1.1", "2.1", "3.1"]);
 }
 
 #[test]

@@ -4,7 +4,6 @@
 use super::operator::assert_has;
 use super::script::{error_code, header, numbers, text};
 use super::test_cluster::TestCluster;
-use jetstream::disk::Disk;
 use serde_json::json;
 use std::time::Duration;
 
@@ -106,29 +105,6 @@ fn a_large_batch_is_stored_in_parts_and_seen_as_a_whole() {
     assert_eq!((cluster.extent("S"), cluster.take(inbox).len()), (vec![600, 1, 600], 600));
 }
 
-/// The replica went on with the next entry, and kept the messages for good.
-#[test]
-fn a_rollup_that_fails_for_a_while_is_repeated() {
-    let mut cluster =
-        TestCluster::with_stream(json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }));
-    cluster.fill(0..5);
-    let (leader, follower) = (cluster.leader_of("S"), cluster.followers("S")[0]);
-    let id = cluster.running(follower).engine().hosted("A", "S").expect("a replica");
-    cluster.transit().job_time = [(follower, Duration::from_millis(50))].into();
-    cluster.publish(leader, "s.a", "", &header("Nats-Rollup: sub"), "new");
-    cluster.wait_until("the roll-up's task", |cluster| {
-        !cluster.running(follower).engine().can_apply(id)
-    });
-    cluster.disk(follower).fill_up();
-    cluster.disk(follower).set_descriptors(Some(0));
-    cluster.wait_until("its failure", |cluster| cluster.log().contains("failed to store"));
-    cluster.disk(follower).set_capacity(None);
-    cluster.disk(follower).set_descriptors(None);
-    cluster.send("s.b", "", "later");
-    cluster.seconds(5);
-    assert_eq!(cluster.content("S"), ["new", "later"]);
-}
-
 #[test]
 fn publishers_that_have_waited_for_the_sync_of_a_scale_up_are_answered() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
@@ -148,19 +124,4 @@ fn publishers_that_have_waited_for_the_sync_of_a_scale_up_are_answered() {
         responses.iter().filter(|response| !text(&response.payload).contains("error")).count();
     assert!(stored < sent, "no message has waited");
     assert_eq!((responses.len(), cluster.content("S").len()), (sent, stored));
-}
-
-#[test]
-fn many_orphaned_logs_are_removed_by_several_checks() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.stop(0);
-    for number in 0..200 {
-        let log = format!("/js/$SYS/_js_/C-R3F-{number}");
-        cluster.disk(0).create_dir_all(log.as_ref()).expect("a directory");
-    }
-    assert_eq!(cluster.stored_logs(0).len(), 201);
-    cluster.start(0);
-    cluster.seconds(60);
-    assert_eq!(cluster.stored_logs(0).len(), 1);
-    assert_eq!(cluster.syncs_in_steps, 4);
 }

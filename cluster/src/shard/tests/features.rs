@@ -301,25 +301,6 @@ fn a_source_waits_for_room_in_a_full_stream() {
 }
 
 #[test]
-fn deliveries_and_confirmations_wait_for_the_quorum() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({ "ack_wait": 60 * SECOND }));
-    cluster.fill(0..2);
-    let first = cluster.fetch("c", 1).pop().expect("a message");
-    let leader = cluster.consumer_leader();
-    cluster.cut_off(leader, true);
-    let inbox = cluster.pull_at(leader, "c", "alone", json!({ "batch": 1 }));
-    cluster.publish(leader, &text(&first.reply), "alone", "", "+ACK");
-    cluster.seconds(25);
-    let last_seen: Vec<String> =
-        cluster.take(inbox).iter().map(|message| text(&message.header)).collect();
-    assert_eq!(last_seen, ["NATS/1.0 409 Leadership Change\r\n\r\n"]);
-    cluster.cut_off(leader, false);
-    cluster.seconds(40);
-    assert_eq!(cluster.consume("c", 2), numbers(0..2));
-}
-
-#[test]
 fn the_next_leader_knows_what_is_pending_and_how_often_it_was_delivered() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
@@ -392,7 +373,7 @@ fn a_consumer_with_one_replica_keeps_its_place_while_its_stream_refills() {
 }
 
 /// Takes a backup of the stream; returns the reply to the request, and the chunks.
-pub(super) fn back_up(cluster: &mut TestCluster) -> (Value, Vec<bytes::Bytes>) {
+pub(crate) fn back_up(cluster: &mut TestCluster) -> (Value, Vec<bytes::Bytes>) {
     let inbox = cluster.subscribe(0, "backup");
     let response = cluster.api(0, "STREAM.SNAPSHOT.S", r#"{"deliver_subject":"backup"}"#);
     cluster.seconds(2);
@@ -401,7 +382,7 @@ pub(super) fn back_up(cluster: &mut TestCluster) -> (Value, Vec<bytes::Bytes>) {
 }
 
 /// Sends chunks to a new restore; returns the last reply.
-pub(super) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes::Bytes]) -> Value {
+pub(crate) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes::Bytes]) -> Value {
     let started =
         cluster.api(1, "STREAM.RESTORE.S", &json!({ "config": config, "state": {} }).to_string());
     let subject = started["deliver_subject"].as_str().expect("a subject");
@@ -410,51 +391,6 @@ pub(super) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes
         cluster.run_for(Duration::from_millis(100));
     }
     cluster.ask(1, subject, "").expect("an answer")
-}
-
-#[test]
-fn a_backup_is_restored_to_all_replicas_with_its_consumers() {
-    for (storage, replicas) in [("file", 3), ("memory", 3), ("file", 1)] {
-        let mut cluster =
-            TestCluster::with_stream(json!({ "storage": storage, "num_replicas": replicas }));
-        cluster.add_consumer(json!({}));
-        cluster.fill(0..10);
-        assert_eq!(cluster.consume("c", 4), numbers(0..4));
-        let (backup, chunks) = back_up(&mut cluster);
-        let request = json!({ "config": backup["config"] }).to_string();
-        assert_eq!(
-            error_code(&cluster.ask(0, "$JS.API.STREAM.RESTORE.S", &request).expect("an answer")),
-            10130
-        );
-        cluster.api(0, "STREAM.DELETE.S", "");
-
-        assert_ne!(
-            error_code(&restore(&mut cluster, &backup["config"], &["no archive".into()])),
-            0
-        );
-        cluster.seconds(2);
-        assert_eq!(
-            cluster.api(0, "STREAM.NAMES", "")["total"],
-            0,
-            "a failed restore leaves nothing"
-        );
-
-        let restored = restore(&mut cluster, &backup["config"], &chunks);
-        assert_eq!(restored["state"]["messages"], 10, "{restored}\n{}", cluster.log());
-        cluster.seconds(3);
-        assert_eq!(cluster.content("S"), numbers(0..10));
-        if replicas > 1 {
-            cluster.step_down("S");
-            cluster.step_down("S.c");
-        }
-        assert_eq!(cluster.consume("c", 3), numbers(4..7), "{}", cluster.log());
-        if storage == "file" {
-            cluster.restart_all(true);
-        }
-        cluster.fill(10..11);
-        assert_eq!(cluster.consume("c", 10), numbers(7..11));
-        assert_eq!(cluster.content("S"), numbers(0..11));
-    }
 }
 
 /// A reference server that took over a directory without it emptied the interest stream.
@@ -473,33 +409,4 @@ fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
     cluster.api(0, "CONSUMER.DELETE.S.c", "");
     cluster.seconds(1);
     assert!((0..3).all(|server| !cluster.disk(server).exists(path)));
-}
-
-/// The server started one job at a time, and always had a log or a stream to sync: the archive waited for a minute.
-#[test]
-fn a_restore_goes_on_while_its_server_is_short_of_processor_time() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let server = cluster.leader_of("S");
-    let single = |name: &str| json!({ "name": name, "num_replicas": 1, "placement": { "tags": [format!("s{server}")] } });
-    cluster.add_stream(single("ONE"));
-    let request = json!({ "config": single("NEW"), "state": {} });
-    let started = cluster.api(server, "STREAM.RESTORE.NEW", &request.to_string());
-    let taken = cluster.subscribe(server, "taken");
-    cluster.saturated = Some(server);
-    for cx in 0..100 {
-        cluster.publish(server, "s.a", "ack", "", "replicated");
-        cluster.publish(server, "ONE", "ack", "", "single");
-        if cx == 0 {
-            cluster.publish(
-                server,
-                started["deliver_subject"].as_str().expect("a subject"),
-                "taken",
-                "",
-                "chunk",
-            );
-        }
-        cluster.run_for(Duration::from_millis(5));
-        cluster.run_one_job(server);
-    }
-    assert_eq!(cluster.take(taken).len(), 1);
 }

@@ -3,16 +3,85 @@
 use crate::meta::assignment::{Requester, StreamAssignment};
 use crate::meta::group::Group;
 use crate::raft::Time;
-use jetstream::config::StreamConfig;
+use crate::raft::storage::LogOptions;
+use crate::raft::types::{PeerId, PeerState};
+use jetstream::config::{StorageType, StreamConfig};
+use jetstream::disk::SimDisk;
+use jetstream::shard::{ClientId, Delivery, Host, Level, Outgoing, Target, Watcher};
+use jetstream::store::RandomSource;
 use jetstream::util::time::DateTime;
+use std::sync::Arc;
 
-pub fn ms(millis: u64) -> Time {
+pub(crate) fn ms(millis: u64) -> Time {
     Time::from_millis(millis)
 }
 
 /// The assignment of a stream in the account `A`.
-pub fn stream(name: &str) -> StreamAssignment {
+pub(crate) fn stream(name: &str) -> StreamAssignment {
     let client = Requester { account: "A".to_owned(), ..Requester::default() };
     let config = StreamConfig { name: name.to_owned(), ..StreamConfig::default() };
     StreamAssignment::new(client, DateTime::ZERO, config, Group::default(), String::new())
+}
+
+/// A new log at `/<name>` on a disk of its own.
+pub(crate) fn log_options(name: &str) -> LogOptions {
+    LogOptions {
+        disk: Arc::new(SimDisk::new(1)),
+        dir: format!("/{name}").into(),
+        group: name.to_owned(),
+        storage: StorageType::File,
+        keys: None,
+        metadata: Default::default(),
+        secrets: Arc::new(|| Box::new(Zeros)),
+        bootstrap: Some(PeerState::expecting(1, &[PeerId([1; 8])])),
+        was_member: false,
+    }
+}
+
+struct Zeros;
+
+impl RandomSource for Zeros {
+    fn fill(&mut self, buffer: &mut [u8]) {
+        buffer.fill(0);
+    }
+}
+
+/// A host that only records, for one subscriber.
+#[derive(Default)]
+pub(crate) struct Recorder {
+    /// Each as `<account> <subject>`.
+    pub subscriptions: Vec<String>,
+    pub log: Vec<String>,
+}
+
+impl Host for Recorder {
+    fn send(&mut self, _: &str, _: ClientId, _: Outgoing<'_>) -> bool {
+        true
+    }
+
+    fn send_system(&mut self, _: &str, _: &[u8]) {}
+
+    fn has_interest(&self, _: &str, _: &[u8]) -> bool {
+        false
+    }
+
+    fn subscribe(&mut self, account: &str, _: ClientId, subject: &str, _: Option<&str>, _: Target) {
+        self.subscriptions.push(format!("{account} {subject}"));
+    }
+
+    fn unsubscribe(&mut self, account: &str, subject: &str, _: Target) {
+        self.subscriptions.retain(|it| *it != format!("{account} {subject}"));
+    }
+
+    fn unsubscribe_all(&mut self, _: Target) {
+        self.subscriptions.clear();
+    }
+
+    fn watch(&mut self, _: &str, _: Option<Delivery<'_>>, _: Watcher) -> bool {
+        false
+    }
+
+    fn log(&mut self, _: Level, text: &str) {
+        self.log.push(text.to_owned());
+    }
 }

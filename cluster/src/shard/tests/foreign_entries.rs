@@ -131,54 +131,6 @@ fn assets_from_before_api_levels_get_their_level_with_an_update_not_with_a_repea
     }
 }
 
-#[test]
-fn a_malformed_entry_stops_its_group_and_shows_in_the_health_check() {
-    for (asset, entry, problem) in [
-        ("S", [6, 1, 2, 3], "stream write error"),
-        ("S.c", [255, 1, 2, 3], "consumer write error"),
-        ("", [255, 1, 2, 3], "meta layer apply error"),
-    ] {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.add_consumer(json!({}));
-        cluster.add_stream(json!({ "name": "T" }));
-        cluster.propose_bytes(asset, &entry);
-        cluster.seconds(10);
-        let problems = [0, 1, 2].map(|server| cluster.health_problem(server));
-        assert!(problems.iter().flatten().any(|found| found.contains(problem)), "{problems:?}");
-        assert_has!(cluster.send("T", "", "other groups go on"), { "seq": 1 });
-    }
-}
-
-#[test]
-fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
-    use crate::entries::{consumer, stream};
-    use crate::raft::types::{Entry, EntryKind};
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({}));
-    cluster.fill(0..3);
-    assert_eq!(cluster.fetch("c", 2).len(), 2);
-    let delete =
-        stream::Delete { requested: stream::ClientRequest::default(), sequence: 3, no_erase: true };
-    let of_stream =
-        stream::encode_all([stream::StreamOp::Delete(delete)].into_iter()).expect("an entry");
-    let of_consumer = consumer::encode_all(&[jetstream::consumer::ConsumerOp::Acked {
-        consumer: 1.into(),
-        stream: 1.into(),
-    }]);
-    for (asset, operations) in [("S", of_stream), ("S.c", of_consumer)] {
-        let removal = Entry { kind: EntryKind::RemovePeer, data: "stranger".into() };
-        let normal = operations.into_iter().map(|data| Entry { kind: EntryKind::Normal, data });
-        cluster.with_leader(asset, |raft, time, effects| {
-            let entries = [removal].into_iter().chain(normal);
-            raft.propose(raft.hard_state().term, entries, time, effects).expect("it leads");
-        });
-    }
-    assert_eq!(cluster.content("S"), numbers(0..2));
-    // A leader knows its own operations before they are committed, so it shows this one only as a follower.
-    cluster.step_down("S.c");
-    cluster.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
-}
-
 /// Commits the assignment of `S` or `S.c` again, with one more field in its configuration.
 fn commit_with_field(cluster: &mut TestCluster, asset: &str, field: &str, value: Value) {
     let (op, config) = match asset {
@@ -257,19 +209,6 @@ fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
         assert_has!(cluster.info("S.c"), { "paused": true });
         assert_has!(cluster.info("S"), { "state": { "messages": 0, "last_seq": 2 } });
     });
-}
-
-#[test]
-fn an_assignment_that_would_be_offline_is_not_proposed() {
-    let mut servers = TestCluster::with_stream(json!({}));
-    let mut stream = servers.assignment("S");
-    let mut config = stream.stream.config;
-    config.metadata.insert(REQUIRED_LEVEL, "99");
-    stream.stream = Proposed::new(config);
-    let leader = servers.meta_leader().expect("a leader");
-    servers.inside(leader, "", |_, cx| cx.propose(Op::UpdateStream(stream)));
-    servers.seconds(1);
-    assert_eq!(servers.assignment("S").stream.unsupported(), None);
 }
 
 #[test]

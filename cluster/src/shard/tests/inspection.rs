@@ -13,38 +13,38 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 /// The directory of the RAFT logs.
-pub(super) const LOGS: &str = "/js/$SYS/_js_";
+pub(crate) const LOGS: &str = "/js/$SYS/_js_";
 
 fn names(name: &str) -> (&str, Option<&str>) {
     name.split_once('.').map_or((name, None), |(stream, consumer)| (stream, Some(consumer)))
 }
 
 /// The numbers at these paths of a reply, separated by spaces; 0 for one that is missing.
-pub(super) fn figures(response: &Value, paths: &str) -> Vec<u64> {
+pub(crate) fn figures(response: &Value, paths: &str) -> Vec<u64> {
     let at = |path| response.pointer(&format!("/{path}")).and_then(Value::as_u64).unwrap_or(0);
     paths.split(' ').map(at).collect()
 }
 
 impl TestCluster {
     /// The error code with which the creation of a stream is answered; 0 if it succeeds.
-    pub fn stream_refusal(&mut self, config: Value) -> u64 {
+    pub(crate) fn stream_refusal(&mut self, config: Value) -> u64 {
         error_code(&self.try_stream(config))
     }
 
     /// The same for the creation or update of a consumer of `S`.
-    pub fn consumer_refusal(&mut self, name: &str, config: Value) -> u64 {
+    pub(crate) fn consumer_refusal(&mut self, name: &str, config: Value) -> u64 {
         let config = merged(json!({ "durable_name": name, "ack_policy": "explicit" }), config);
         let request = json!({ "stream_name": "S", "config": config });
         error_code(&self.call(&format!("CONSUMER.CREATE.S.{name}"), request.clone()))
     }
 
     /// Creates or updates a durable consumer of `S`.
-    pub fn add_durable(&mut self, name: &str, config: Value) {
+    pub(crate) fn add_durable(&mut self, name: &str, config: Value) {
         assert_eq!(self.consumer_refusal(name, config), 0, "{name}\n{}", self.log());
     }
 
     /// The info of an asset, once it has a leader.
-    pub fn info_of(&mut self, name: &str) -> Value {
+    pub(crate) fn info_of(&mut self, name: &str) -> Value {
         self.leading(name);
         let info = self.info(name);
         assert_eq!(error_code(&info), 0, "{info}\n{}", self.log());
@@ -52,13 +52,13 @@ impl TestCluster {
     }
 
     /// Messages, first and last sequence of a stream whose replicas are equal.
-    pub fn extent(&mut self, stream: &str) -> Vec<u64> {
+    pub(crate) fn extent(&mut self, stream: &str) -> Vec<u64> {
         self.content(stream);
         figures(&self.info_of(stream)["state"], "messages first_seq last_seq")
     }
 
     /// Last delivery, ack floor and unacknowledged messages of a consumer.
-    pub fn progress(&mut self, consumer: &str) -> Vec<u64> {
+    pub(crate) fn progress(&mut self, consumer: &str) -> Vec<u64> {
         figures(
             &self.info_of(consumer),
             "delivered/stream_seq ack_floor/stream_seq num_ack_pending",
@@ -66,27 +66,27 @@ impl TestCluster {
     }
 
     /// The configuration of a stream with these changes.
-    pub fn edited(&mut self, stream: &str, changes: Value) -> Value {
+    pub(crate) fn edited(&mut self, stream: &str, changes: Value) -> Value {
         let leader = self.leading("");
         let found = self.meta_of(leader).meta.assignments().stream("A", stream).expect("a stream");
         merged(json!(found.assignment.stream.config), changes)
     }
 
     /// Asks for changes of `S`, and does not wait for a reply.
-    pub fn begin_edit(&mut self, changes: Value) {
+    pub(crate) fn begin_edit(&mut self, changes: Value) {
         let (config, leader) = (self.edited("S", changes).to_string(), self.leading(""));
         self.publish(leader, "$JS.API.STREAM.UPDATE.S", "nobody", "", &config);
     }
 
     /// Changes a stream, and waits until that is complete.
-    pub fn edit(&mut self, stream: &str, changes: Value) {
+    pub(crate) fn edit(&mut self, stream: &str, changes: Value) {
         self.leading("");
         self.update(stream, changes);
         self.converge();
     }
 
     /// Waits until no change of peers is under way, and all reachable members are healthy.
-    pub fn converge(&mut self) {
+    pub(crate) fn converge(&mut self) {
         let obstacle = |cluster: &TestCluster, server: usize| {
             let streams = cluster.meta_of(server).meta.assignments().all();
             let mut groups = streams.flat_map(|stream| {
@@ -118,7 +118,7 @@ impl TestCluster {
     }
 
     /// The number of an asset's RAFT group on a server.
-    pub fn group_id(&self, server: usize, name: &str) -> Option<GroupId> {
+    pub(crate) fn group_id(&self, server: usize, name: &str) -> Option<GroupId> {
         let (member, (stream, consumer)) =
             (&self.shards(server)[self.shard_of(server, name)], names(name));
         let cluster = member.cluster.as_deref()?;
@@ -129,19 +129,19 @@ impl TestCluster {
     }
 
     /// A server's member of an asset's group.
-    pub fn raft_of(&self, server: usize, name: &str) -> Option<&crate::raft::Raft> {
+    pub(crate) fn raft_of(&self, server: usize, name: &str) -> Option<&crate::raft::Raft> {
         let cluster = self.shards(server).get(self.shard_of(server, name))?.cluster.as_deref()?;
         cluster.services.groups.raft(self.group_id(server, name)?)
     }
 
     /// How many members of streams and consumers are not quiescent, on all servers.
-    pub fn awake_members(&self) -> usize {
+    pub(crate) fn awake_members(&self) -> usize {
         let shards = (0..self.servers()).flat_map(|server| self.shards(server).iter().skip(1));
         shards.flat_map(|shard| &shard.cluster).map(|it| it.services.groups.awake().count()).sum()
     }
 
     /// Waits until a reachable server leads an asset.
-    pub fn leading(&mut self, name: &str) -> usize {
+    pub(crate) fn leading(&mut self, name: &str) -> usize {
         let (stream, consumer) = names(name);
         let leads = |servers: &TestCluster, server| match name {
             "" => servers.meta_of(server).meta.leads(),
@@ -160,26 +160,26 @@ impl TestCluster {
     }
 
     /// The group that the meta leader has assigned to an asset.
-    pub fn assigned(&mut self, name: &str) -> Group {
+    pub(crate) fn assigned(&mut self, name: &str) -> Group {
         let (leader, (stream, consumer)) = (self.leading(""), names(name));
         let found = self.meta_of(leader).meta.assignments().stream("A", stream).expect("a stream");
         consumer.map_or(&found.assignment.group, |name| &found.consumers[name].group).clone()
     }
 
     /// The servers that an asset is assigned to.
-    pub fn peers(&mut self, name: &str) -> Vec<usize> {
+    pub(crate) fn peers(&mut self, name: &str) -> Vec<usize> {
         let group = self.assigned(name);
         (0..self.servers()).filter(|server| group.has(peer_id(&format!("s{server}")))).collect()
     }
 
     /// The peers of an asset without its leader.
-    pub fn followers(&mut self, name: &str) -> Vec<usize> {
+    pub(crate) fn followers(&mut self, name: &str) -> Vec<usize> {
         let leader = self.leading(name);
         self.peers(name).into_iter().filter(|peer| *peer != leader).collect()
     }
 
     /// Makes a server the leader of an asset.
-    pub fn hand_over(&mut self, name: &str, server: usize) {
+    pub(crate) fn hand_over(&mut self, name: &str, server: usize) {
         if self.leading(name) != server {
             if name.is_empty() {
                 self.make_meta_leader(server)
@@ -190,19 +190,19 @@ impl TestCluster {
     }
 
     /// Removes a server from the peers of `S`; returns the error code.
-    pub fn remove_peer(&mut self, server: usize) -> u64 {
+    pub(crate) fn remove_peer(&mut self, server: usize) -> u64 {
         error_code(&self.call("STREAM.PEER.REMOVE.S", json!({ "peer": format!("s{server}") })))
     }
 
     /// The names of the groups whose logs are on a server's disk, without the meta group.
-    pub fn stored_logs(&self, server: usize) -> Vec<String> {
+    pub(crate) fn stored_logs(&self, server: usize) -> Vec<String> {
         let entries = self.disk(server).list(Path::new(LOGS)).unwrap_or_default();
         entries.into_iter().map(|entry| entry.name).filter(|name| name.contains("-R")).collect()
     }
 
     /// Lets a snapshot replace all that the log of a stream or of the meta group (empty) has now, so that a server
     /// that is away gets the snapshot. A short log would stay beside it.
-    pub fn outdate_log(&mut self, name: &str) {
+    pub(crate) fn outdate_log(&mut self, name: &str) {
         let leader = self.leading(name);
         let first = |cluster: &TestCluster| {
             let shard = cluster.shards(leader)[cluster.shard_of(leader, name)]
@@ -236,7 +236,7 @@ impl TestCluster {
     }
 
     /// The header of a message on the leader of a stream.
-    pub fn header_of(&mut self, stream: &str, sequence: u64) -> String {
+    pub(crate) fn header_of(&mut self, stream: &str, sequence: u64) -> String {
         let leader = self.leading(stream);
         let (log, member) = (self.log(), self.member(leader));
         let replica = member

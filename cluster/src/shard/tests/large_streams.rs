@@ -3,17 +3,15 @@
 use super::script::{SECOND, error_code};
 use super::test_cluster::TestCluster;
 use crate::meta::nodes::peer_id;
-use crate::shard::HealthCheck;
-use crate::shard::groups::LARGE_RECORD_BYTES;
 use jetstream::api::responses::AccountLimits;
 use jetstream::disk::Disk;
 use serde_json::json;
 use std::time::Duration;
 
-const CONSUMERS: usize = 70;
+pub(crate) const CONSUMERS: usize = 70;
 
 /// An interest stream whose consumer `cN` takes `s.N`.
-fn crowded(replicas: usize) -> TestCluster {
+pub(crate) fn crowded(replicas: usize) -> TestCluster {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": replicas, "retention": "interest" }));
     for number in 0..CONSUMERS {
@@ -44,14 +42,6 @@ fn a_stream_with_many_replicated_consumers_is_deleted_and_created_again() {
     cluster.add_stream(json!({}));
     cluster.fill(0..2);
     assert_eq!(cluster.content("S").len(), 2);
-}
-
-#[test]
-fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
-    let mut cluster = crowded(1);
-    cluster.restart_all(false);
-    assert_eq!(cluster.send("s.69", "", "again")["seq"], 2);
-    assert_eq!(cluster.consume("c69", 2), ["for the last", "again"]);
 }
 
 #[test]
@@ -86,21 +76,6 @@ fn tasks_lower_the_limits_of_a_large_stream_and_scale_it() {
     cluster.restart_all(true);
     cluster.edit("S", json!({ "num_replicas": 3 }));
     assert_eq!((cluster.hosts("S").len(), cluster.content("S").len()), (3, 1_100));
-}
-
-/// A source's consumer releases what it has acknowledged when it is opened. The other consumer was not there yet.
-#[test]
-fn no_consumer_releases_messages_before_the_others_are_open() {
-    let mut cluster =
-        TestCluster::with_stream(json!({ "num_replicas": 1, "retention": "interest" }));
-    cluster.add_consumer(json!({ "name": "z", "durable_name": "z" }));
-    cluster.add_stream(json!({ "name": "COPY", "num_replicas": 1, "sources": [{ "name": "S" }] }));
-    cluster.seconds(3);
-    cluster.fill(0..3);
-    cluster.seconds(10);
-    assert_eq!(cluster.content("COPY").len(), 3);
-    cluster.restart_all(false);
-    assert_eq!(cluster.consume("z", 3).len(), 3);
 }
 
 const BACKLOG: usize = 6_000;
@@ -180,41 +155,6 @@ fn one_acknowledgement_of_all_releases_many_replicated_messages() {
 }
 
 #[test]
-fn health_is_checked_in_parts_and_misses_no_consumer() {
-    const MANY: usize = 530;
-    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
-    let host = cluster.hosts("S")[0];
-    let requests: Vec<_> = (0..MANY)
-        .map(|number| {
-            let config = json!({ "durable_name": format!("c{number}"), "mem_storage": true, "num_replicas": 1 });
-            (format!("CONSUMER.CREATE.S.c{number}"), json!({ "stream_name": "S", "config": config }))
-        })
-        .collect();
-    assert_eq!(cluster.call_at_once(&requests), [0; MANY]);
-    cluster.seconds(6);
-    assert_eq!(cluster.health_problem(host), None);
-    let (mut check, mut calls) = (HealthCheck::default(), 0);
-    let shard = cluster.holder(host, "S");
-    let stream = cluster.shards(host)[shard].engine().hosted("A", "S").expect("it runs");
-    cluster.drive_all(host, |member, now, out| {
-        for number in 0..MANY {
-            let id = member.engine().hosted_consumer(stream, &format!("c{number}"));
-            member.engine_mut().remove_hosted_consumer(id, None, now, out);
-        }
-    });
-    while !check.is_done {
-        cluster.shards(host)[shard].check_assets(
-            ["", "", ""],
-            &Default::default(),
-            &mut check,
-            cluster.now,
-        );
-        calls += 1;
-    }
-    assert_eq!((calls, check.problems.len()), (2, MANY));
-}
-
-#[test]
 fn the_answer_to_a_change_of_replicas_waits_for_the_count() {
     let mut cluster = TestCluster::with_stream(json!({}));
     fill_backlog(&mut cluster);
@@ -289,32 +229,6 @@ fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
     assert!(cluster.take(inbox).len() >= MESSAGES);
 }
 
-/// The meta leader used to give all consumers their new peers in one step.
-#[test]
-fn consumers_get_their_peers_in_parts_and_from_the_next_meta_leader() {
-    let mut cluster = crowded(1);
-    cluster.shorten_turns();
-    let moving = |cluster: &TestCluster| {
-        let consumers =
-            cluster.assignments().stream("A", "S").expect("the stream").consumers.values();
-        consumers.filter(|it| it.group.desired.is_some() || it.group.peers.len() > 1).count()
-    };
-    let host = cluster.leader("S");
-    cluster.make_meta_leader((host + 1) % 3);
-    let mut config = json!(cluster.assignment("S").stream.config);
-    config["num_replicas"] = json!(3);
-    cluster.publish(host, "$JS.API.STREAM.UPDATE.S", "updated", "", &config.to_string());
-    cluster.settle_until(|cluster| moving(cluster) > 0);
-    assert!((1..CONSUMERS / 2).contains(&moving(&cluster)), "{}", moving(&cluster));
-    cluster.kill((host + 1) % 3, false);
-    cluster.start((host + 1) % 3);
-    assert_eq!(cluster.settled("S"), [0, 1, 2]);
-    assert_eq!((moving(&cluster), cluster.settled("S.c69")), (CONSUMERS, vec![0, 1, 2]));
-    cluster.update("S", json!({ "num_replicas": 1 }));
-    assert_eq!((cluster.settled("S").len(), moving(&cluster)), (1, 0));
-    assert_eq!(cluster.consume("c69", 1), ["for the last"]);
-}
-
 #[test]
 fn requests_for_many_streams_are_answered_after_their_last_part() {
     let mut cluster = TestCluster::new(4);
@@ -341,135 +255,6 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
         let responses: Vec<_> = cluster.take_json(inbox).iter().map(error_code).collect();
         assert_eq!((left(&cluster), responses), (0, vec![0]), "{call}");
     }
-}
-
-#[test]
-fn consumers_follow_a_peer_that_returns_between_two_parts() {
-    let mut cluster = TestCluster::new(4);
-    cluster.add_stream(json!({}));
-    (0..8).for_each(|n| {
-        _ = cluster
-            .add_consumer(json!({ "name": format!("c{n}") , "durable_name": format!("c{n}") }))
-    });
-    cluster.shorten_turns();
-    let (leader, peers) = (cluster.leader("S"), cluster.settled("S"));
-    let followers = peers.iter().filter(|peer| **peer != leader);
-    let meta_leader = cluster.meta_leader().expect("a meta leader");
-    // The only server that can replace the second is the first.
-    let spare = (0..4).filter(|peer| !peers.contains(peer));
-    for peer in followers.take(1).copied().chain(spare) {
-        let body = json!({ "peer": format!("s{peer}") }).to_string();
-        cluster.publish(meta_leader, "$JS.API.STREAM.PEER.REMOVE.S", "removed", "", &body);
-    }
-    assert_eq!(cluster.settled("S"), peers);
-    assert_eq!((cluster.settled("S.c7"), cluster.hosts("S.c7")), (peers.clone(), peers));
-}
-
-#[test]
-fn a_lame_duck_hands_its_groups_over_in_parts() {
-    let mut cluster = crowded(3);
-    cluster.shorten_turns();
-    let led = |cluster: &TestCluster, server| {
-        let clusters = cluster.shards(server).iter().filter_map(|shard| shard.cluster.as_deref());
-        let led = clusters.map(|it| {
-            let (replicas, services) = (it.state.assets.replicas(), &it.services);
-            let leader = |id| services.groups.raft(id).and_then(|raft| raft.leader());
-            let consumers =
-                replicas.groups().into_iter().filter(|id| replicas.consumer(*id).is_some());
-            consumers.filter(|id| leader(*id) == Some(services.own)).count()
-        });
-        led.sum::<usize>()
-    };
-    let duck = (0..3).max_by_key(|server| led(&cluster, *server)).expect("a server");
-    let before = led(&cluster, duck);
-    cluster.drive_all(duck, |member, now, out| _ = member.enter_lame_duck(now, out));
-    assert!(led(&cluster, duck) + 2 >= before);
-    cluster.seconds(2);
-    assert_eq!((led(&cluster, duck), (0..3).map(|it| led(&cluster, it)).sum()), (0, CONSUMERS));
-}
-
-#[test]
-fn a_job_encodes_a_large_append_entry() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let (leader, stream_replicas, shares) =
-        (cluster.leader_of("S"), cluster.large_copies(), cluster.large_shares());
-    let large = "x".repeat(LARGE_RECORD_BYTES);
-    cluster.saturated = Some(leader);
-    cluster.publish(leader, "s.a", "", "", &large);
-    cluster.run_for(Duration::from_millis(10));
-    cluster.publish(leader, "s.a", "", "", "small");
-    cluster.run_for(Duration::from_millis(10));
-    cluster.saturated = None;
-    assert_eq!(cluster.send("s.a", "", "last")["seq"], 3);
-    assert_eq!(cluster.content("S").len(), 3);
-    assert_eq!((cluster.large_copies(), cluster.large_shares()), (stream_replicas, shares + 1));
-}
-
-#[test]
-fn a_leader_without_a_free_thread_sends_a_large_entry_with_its_next_heartbeat() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
-    cluster.saturated = Some(leader);
-    cluster.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
-    cluster.run_for(Duration::from_secs(2));
-    assert_eq!(cluster.large_copies(), before + 1);
-    cluster.saturated = None;
-    assert_eq!(cluster.send("s.a", "", "last")["seq"], 2);
-    assert_eq!(cluster.leader_of("S"), leader);
-}
-
-#[test]
-fn no_more_than_two_large_entries_wait_for_jobs() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
-    cluster.saturated = Some(leader);
-    // Large enough, also when compressed, to be proposed while others are in flight.
-    let large: String =
-        (0..20_000_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_string()).collect();
-    for sent in [0, 0, 3] {
-        cluster.publish(leader, "s.a", "", "", &large);
-        cluster.settle_until(|_| false);
-        assert_eq!(cluster.large_copies(), before + sent);
-    }
-    cluster.saturated = None;
-    assert_eq!(cluster.send("s.a", "", "last")["seq"], 4);
-}
-
-/// Followers would see a gap, and ask for a catch-up.
-#[test]
-fn no_message_of_a_group_overtakes_its_large_entry() {
-    let mut servers = TestCluster::with_stream(json!({}));
-    let leader = servers.leader_of("S");
-    let entries =
-        servers.subscribe_as_system(0, &format!("$NRG.AE.{}", servers.assignment("S").group.name));
-    servers.saturated = Some(leader);
-    servers.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
-    servers.run_for(Duration::from_millis(10));
-    servers.inside(leader, "S", |cluster, cx| {
-        let id = *cluster.assets.replicas().groups().first().expect("the stream's group");
-        cx.groups.step_down(id, None, cx.time, cx.out);
-    });
-    servers.run_for(Duration::from_millis(10));
-    assert_eq!(servers.take(entries).len(), 0);
-    servers.saturated = None;
-    servers.member(leader);
-    servers.run_for(Duration::from_millis(10));
-    let sent = servers.take(entries);
-    let is_large: Vec<_> = sent.iter().map(|it| it.payload.len() >= LARGE_RECORD_BYTES).collect();
-    assert!(is_large.starts_with(&[true, false]), "{is_large:?}");
-}
-
-#[test]
-fn a_server_that_leaves_a_group_sends_the_messages_it_holds() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
-    cluster.saturated = Some(leader);
-    cluster.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
-    cluster.run_for(Duration::from_millis(10));
-    assert_eq!(cluster.large_copies(), before);
-    cluster.publish(leader, "$JS.API.STREAM.DELETE.S", "deleted", "", "");
-    cluster.run_for(Duration::from_millis(10));
-    assert_eq!(cluster.large_copies(), before + 1);
 }
 
 #[test]
@@ -505,28 +290,4 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
         assert!((1..MESSAGES).contains(&stored), "{stored} were stored");
         assert_eq!(cluster.content("S").len(), MESSAGES);
     }
-}
-
-/// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind 5,000 new consumers.
-#[test]
-fn a_group_elects_a_leader_while_the_logs_of_others_are_opened() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let (leader, slow) = (cluster.leader("S"), cluster.follower("S"));
-    cluster.saturated = Some(slow);
-    let requests: Vec<_> = (0..CONSUMERS)
-        .map(|number| {
-            let config = json!({ "durable_name": format!("c{number}") });
-            (
-                format!("CONSUMER.CREATE.S.c{number}"),
-                json!({ "stream_name": "S", "config": config }),
-            )
-        })
-        .collect();
-    cluster.call_at_once(&requests);
-    cluster.kill(leader, false);
-    for _ in 0..CONSUMERS / 2 {
-        cluster.run_one_job(slow);
-        cluster.run_for(Duration::from_millis(200));
-    }
-    assert!(cluster.elected("S").is_some(), "{}", cluster.log());
 }

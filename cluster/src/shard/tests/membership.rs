@@ -3,13 +3,11 @@
 use super::operator::{assert_has, assert_refused, durable, ephemeral};
 use super::script::{error_code, numbers};
 use super::test_cluster::TestCluster;
-use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::nodes::peer_id;
-use crate::meta::op::Op;
 use serde_json::{Value, json};
 
 /// Asks for a server to leave the stream `S` (`STREAM.PEER.…`) or all streams (`SERVER.…`).
-fn dismiss(cluster: &mut TestCluster, call: &str, server: usize) -> Value {
+pub(crate) fn dismiss(cluster: &mut TestCluster, call: &str, server: usize) -> Value {
     let request = json!({ "peer": format!("s{server}") });
     if call.starts_with("SERVER") {
         cluster.call_as_system(call, request)
@@ -18,55 +16,9 @@ fn dismiss(cluster: &mut TestCluster, call: &str, server: usize) -> Value {
     }
 }
 
-fn change_meta_leader(cluster: &mut TestCluster) {
+pub(crate) fn change_meta_leader(cluster: &mut TestCluster) {
     assert_has!(cluster.call_as_system("META.LEADER.STEPDOWN", Value::Null), { "success": true });
     cluster.seconds(2);
-}
-
-#[test]
-fn new_servers_join_the_meta_group_and_a_removed_one_may_return_later() {
-    let mut cluster = TestCluster::new(2);
-    for size in [3, 4] {
-        cluster.add_server();
-        cluster.seconds(5);
-        assert_eq!(cluster.meta_size(), size);
-    }
-    cluster.take_down(3);
-    assert_eq!(cluster.meta_size(), 4);
-    assert_has!(dismiss(&mut cluster, "SERVER.REMOVE", 3), { "success": true });
-    cluster.start(3);
-    cluster.seconds(60);
-    assert_eq!(cluster.meta_size(), 3);
-    cluster.seconds(260);
-    assert_eq!(cluster.meta_size(), 4, "{}", cluster.log());
-}
-
-/// The successful removal once had no audit advisory.
-#[test]
-fn the_removal_of_a_server_is_answered_and_audited_when_it_has_a_quorum() {
-    let mut cluster = TestCluster::new(5);
-    cluster.make_meta_leader(0);
-    let (inbox, audits) = (
-        cluster.subscribe_as_system(0, "first"),
-        cluster.subscribe_as_system(0, "$JS.EVENT.ADVISORY.API"),
-    );
-    (2..5).for_each(|server| cluster.kill(server, false));
-    cluster.publish_as_system(0, "$JS.API.SERVER.REMOVE", "first", br#"{"peer":"s4"}"#);
-    cluster.seconds(1);
-    assert!(cluster.take(inbox).is_empty());
-    for server in [4, 3] {
-        assert_refused(&dismiss(&mut cluster, "SERVER.REMOVE", server), 10202, "");
-    }
-    cluster.start(2);
-    cluster.seconds(3);
-    assert_has!(cluster.take_json(inbox)[0], { "success": true });
-    assert_refused(&dismiss(&mut cluster, "SERVER.REMOVE", 4), 10044, "");
-    let respond = |audit: &Value| {
-        serde_json::from_str(audit["response"].as_str().expect("text")).expect("JSON")
-    };
-    let codes: Vec<u64> =
-        cluster.take_json(audits).iter().map(|audit| error_code(&respond(audit))).collect();
-    assert_eq!(codes, [10202, 10202, 0, 10044]);
 }
 
 #[test]
@@ -165,35 +117,6 @@ fn an_evacuated_server_stays_excluded_only_while_the_stream_lacks_a_replica() {
 }
 
 #[test]
-fn a_new_meta_leader_fills_a_replica_that_the_last_one_found_no_server_for() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({}));
-    cluster.make_meta_leader(0);
-    cluster.drop_messages("ID3.STATSZ", Some(0));
-    cluster.add_server();
-    cluster.seconds(5);
-    dismiss(&mut cluster, "SERVER.EVACUATE", 2);
-    assert_eq!(cluster.settled("S"), [0, 1]);
-    cluster.make_meta_leader(1);
-    cluster.drop_nothing();
-    cluster.seconds(11);
-    assert_eq!([cluster.settled("S"), cluster.settled("S.c")], [[0, 1, 3]; 2]);
-}
-
-#[test]
-fn a_new_meta_leader_brings_a_consumer_back_to_the_peers_of_its_stream() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({}));
-    let mut stray: ConsumerAssignment =
-        (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
-    stray.group.peers[2] = peer_id("removed long ago");
-    cluster.propose_to_meta(&Op::AssignConsumer(stray));
-    cluster.seconds(1);
-    change_meta_leader(&mut cluster);
-    assert_eq!(cluster.settled("S.c"), [0, 1, 2]);
-}
-
-#[test]
 fn consumers_leave_a_departing_peer_and_otherwise_stay_where_they_are() {
     for (call, servers, replicas) in [
         ("STREAM.PEER.REMOVE", 3, 1),
@@ -278,38 +201,6 @@ fn the_replacement_of_a_removed_server_is_in_the_streams_cluster() {
         (2..6).filter(|server| *server != leaving).collect::<Vec<_>>()
     );
     assert_eq!(cluster.content("S"), numbers(0..3));
-}
-
-#[test]
-fn a_step_down_hands_over_to_a_peer_that_fits_its_placement() {
-    let mut cluster = TestCluster::super_cluster(&[3, 2]);
-    cluster.add_stream(json!({ "retention": "interest" }));
-    cluster.add_consumer(json!({}));
-    for (asset, call) in
-        [("S", "STREAM.LEADER.STEPDOWN.S"), ("S.c", "CONSUMER.LEADER.STEPDOWN.S.c")]
-    {
-        cluster.make_leader(asset, 0);
-        for placement in [
-            json!({ "cluster": "unknown" }),
-            json!({ "cluster": "C1" }),
-            json!({ "preferred": "unknown" }),
-            json!({ "preferred": "s0" }),
-            json!({ "tags": ["unknown"] }),
-            json!({ "tags": ["s1", "s2"] }),
-        ] {
-            assert_has!(cluster.call(call, json!({ "placement": placement })), { "error": { "code": 400, "err_code": 10005 } });
-        }
-        for (placement, successors) in [
-            (json!({ "tags": ["s1"] }), 1..2),
-            (json!({ "tags": ["s2", "C0"] }), 2..3),
-            (json!({ "cluster": "C0", "tags": ["s0"] }), 0..1),
-            (json!({ "cluster": "C0" }), 1..3),
-        ] {
-            cluster.call_ok(call, json!({ "placement": placement }));
-            cluster.seconds(1);
-            assert!(successors.contains(&cluster.leader(asset)), "{placement}");
-        }
-    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! same with real Go servers.
 
 use super::features::{back_up, restore};
-use super::script::{SECOND, error_code, numbers, text};
+use super::script::{SECOND, error_code, numbers};
 use super::test_cluster::TestCluster;
 use crate::meta::assignment::{ConsumerAssignment, Proposed};
 use crate::meta::convergence::{Asset, Reconcile};
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use std::io::Read;
 
 /// The stream has ten messages, of which its consumer has acknowledged four.
-fn filled(replicas: usize) -> TestCluster {
+pub(crate) fn filled(replicas: usize) -> TestCluster {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
     cluster.add_consumer(json!({}));
     cluster.fill(0..10);
@@ -22,7 +22,7 @@ fn filled(replicas: usize) -> TestCluster {
     cluster
 }
 
-fn claim_old_version(cluster: &mut TestCluster, servers: &[usize]) {
+pub(crate) fn claim_old_version(cluster: &mut TestCluster, servers: &[usize]) {
     cluster.old_servers = servers.to_vec();
     cluster.seconds(11);
 }
@@ -33,14 +33,14 @@ fn scale(cluster: &mut TestCluster, replicas: usize) -> Value {
     response.unwrap_or_else(|| panic!("no answer\n{}", cluster.log()))
 }
 
-fn hosts(cluster: &TestCluster) -> Vec<usize> {
+pub(crate) fn hosts(cluster: &TestCluster) -> Vec<usize> {
     (0..cluster.servers())
         .filter(|n| cluster.running(*n).engine().hosted("A", "S").is_some())
         .collect()
 }
 
 #[track_caller]
-fn assert_nothing_is_lost(cluster: &mut TestCluster) {
+pub(crate) fn assert_nothing_is_lost(cluster: &mut TestCluster) {
     cluster.seconds(20);
     assert_eq!(
         cluster.api(0, "STREAM.INFO.S", "")["cluster"]["desired"],
@@ -296,12 +296,12 @@ fn a_stream_that_moves_off_all_its_peers_keeps_its_quorum() {
     assert!(hosts(&cluster).iter().all(|host| !before.contains(host)), "{before:?}");
 }
 
-fn peer(server: usize) -> PeerId {
+pub(crate) fn peer(server: usize) -> PeerId {
     peer_id(&format!("s{server}"))
 }
 
 /// The group with a desired state on these servers, as a Go meta leader of version 2.15 begins a change.
-fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
+pub(crate) fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
     let desired = Desired {
         id: "begun".to_owned(),
         peers: servers.iter().copied().map(peer).collect(),
@@ -312,111 +312,13 @@ fn desiring(group: &Group, servers: &[usize], replicas: usize) -> Group {
     Group { desired: Some(Box::new(desired)), preferred: None, ..group.clone() }
 }
 
-fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], replicas: usize) {
+pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], replicas: usize) {
     let old = cluster.assignment("S");
     let mut config = old.stream.config.clone();
     config.num_replicas = replicas as i64;
     let mut new = old.with_group(desiring(&old.group, servers, replicas));
     new.stream = Proposed::new(config);
     cluster.propose_to_meta(&Op::UpdateStream(new));
-}
-
-/// Answers `RAFTZ` for ten seconds in the name of an old server, which says of every group that it is in `state`.
-fn reply_with_raftz(cluster: &mut TestCluster, server: usize, state: &str) {
-    let requests =
-        cluster.subscribe_as_system(server, &format!("$SYS.REQ.SERVER.ID{server}.RAFTZ"));
-    for _ in 0..40 {
-        cluster.run_for(std::time::Duration::from_millis(250));
-        for request in cluster.take(requests) {
-            let body: Value = serde_json::from_slice(&request.payload).expect("JSON");
-            let group = json!({ "id": peer(server).to_string(), "state": state, "applied": 9, "pindex": 9 });
-            let response =
-                json!({ "data": { "A": { body["group"].as_str().expect("a name"): group } } });
-            cluster.publish_as_system(
-                server,
-                &text(&request.reply),
-                "",
-                response.to_string().as_bytes(),
-            );
-        }
-    }
-    cluster.unsubscribe(requests);
-}
-
-/// Such changes stayed unfinished, also after this server had become the meta leader.
-#[test]
-fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
-    for (before, after, moves) in
-        [(3, 5, false), (3, 2, false), (3, 3, true), (1, 3, false), (1, 1, true)]
-    {
-        let mut cluster = TestCluster::new(6);
-        cluster.add_stream(json!({ "num_replicas": before }));
-        cluster.add_consumer(json!({}));
-        cluster.fill(0..10);
-        assert_eq!(cluster.consume("c", 4), numbers(0..4));
-        let (leader, present) = (cluster.leader_of("S"), hosts(&cluster));
-        claim_old_version(&mut cluster, &[leader]);
-        // An old leader never asks for the next step.
-        cluster.drop_messages(".RECONCILE", None);
-        let others = (0..6).filter(|server| !present.contains(server));
-        let kept = present.iter().copied().filter(|_| !moves);
-        let target: Vec<usize> = kept.chain(others).take(after.max(before)).collect();
-        begin_stream_change(&mut cluster, &target, after);
-        cluster.seconds(1);
-        let successor = (cluster.meta_leader().expect("a meta leader") + 1) % 6;
-        cluster.make_meta_leader(successor);
-        let stream = cluster.assignment("S").group;
-        let consumer = &cluster.assignments().consumer("A", "S", "c").expect("a consumer").group;
-        assert!(consumer.peers.iter().all(|peer| stream.has(*peer)), "they would refuse it");
-        reply_with_raftz(&mut cluster, leader, "FOLLOWER");
-        assert_eq!(cluster.assignment("S").group.desired.is_some(), before > 1);
-        reply_with_raftz(&mut cluster, leader, "LEADER");
-        assert_nothing_is_lost(&mut cluster);
-        let hosts = hosts(&cluster);
-        assert!(
-            hosts.len() == after && hosts.iter().all(|host| target.contains(host)),
-            "{hosts:?}"
-        );
-        assert_eq!(cluster.hosts("S.c"), hosts);
-    }
-}
-
-#[test]
-fn a_consumers_desired_state_that_an_old_leader_ignores_is_rewritten() {
-    let mut cluster = filled(3);
-    let leader = cluster.consumer_leader();
-    claim_old_version(&mut cluster, &[leader]);
-    cluster.drop_messages(".RECONCILE", None);
-    let mut consumer =
-        (**cluster.assignments().consumer("A", "S", "c").expect("a consumer")).clone();
-    let mut config = consumer.consumer.config.clone();
-    config.num_replicas = 1;
-    consumer.consumer = Proposed::new(config);
-    consumer.group = desiring(&consumer.group, &[0, 1, 2], 1);
-    cluster.propose_to_meta(&Op::AssignConsumer(consumer));
-    reply_with_raftz(&mut cluster, leader, "LEADER");
-    assert_nothing_is_lost(&mut cluster);
-    assert_eq!(cluster.hosts("S.c").len(), 1);
-}
-
-/// Version 2.14 has stopped replicating by then, so no other peer has all messages.
-#[test]
-fn a_stream_that_an_old_leader_was_told_to_scale_to_one_replica_stays_on_that_leader() {
-    let mut cluster = filled(3);
-    let leader = cluster.leader_of("S");
-    claim_old_version(&mut cluster, &[leader]);
-    cluster.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
-    begin_stream_change(&mut cluster, &[0, 1, 2], 1);
-    // The consumer cannot arrive, and the stream's assignment has to stay as it is meanwhile.
-    cluster.drop_messages(".C-R3F-", None);
-    let begun = cluster.assignment("S").group;
-    reply_with_raftz(&mut cluster, leader, "LEADER");
-    assert_eq!(cluster.assignment("S").group, begun);
-    cluster.drop_nothing();
-    cluster.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
-    reply_with_raftz(&mut cluster, leader, "LEADER");
-    assert_nothing_is_lost(&mut cluster);
-    assert_eq!((hosts(&cluster), cluster.hosts("S.c")), (vec![leader], vec![leader]));
 }
 
 /// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT group. Its

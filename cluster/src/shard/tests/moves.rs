@@ -8,7 +8,7 @@ use crate::meta::placement::Rules;
 use crate::shard::Settings;
 use serde_json::json;
 
-fn with_messages(mut cluster: TestCluster, config: serde_json::Value) -> TestCluster {
+pub(crate) fn with_messages(mut cluster: TestCluster, config: serde_json::Value) -> TestCluster {
     cluster.add_stream(config);
     cluster.add_consumer(json!({}));
     cluster.fill(0..10);
@@ -147,20 +147,4 @@ fn a_move_keeps_the_old_peer_while_the_catch_up_of_the_new_one_stalls() {
     cluster.mute(&[]);
     cluster.converge();
     assert_eq!((cluster.peers("S"), cluster.content("S")), (vec![new], numbers(0..10)));
-}
-
-#[test]
-fn a_server_in_lame_duck_mode_gets_no_new_streams_and_leads_nothing() {
-    let mut cluster = with_messages(TestCluster::new(3), json!({}));
-    let leader = cluster.leading("");
-    cluster.drain(leader);
-    for n in 0..6 {
-        let name = format!("T{n}");
-        cluster.add_stream(json!({ "name": name, "num_replicas": 1 }));
-        assert_ne!(cluster.peers(&name), [leader]);
-    }
-    // With two observers, only the third server can be elected.
-    let next = cluster.leading("");
-    cluster.drain(next);
-    assert_eq!(["", "S", "S.c"].map(|asset| cluster.leading(asset)), [3 - leader - next; 3]);
 }

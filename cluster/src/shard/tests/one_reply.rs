@@ -31,51 +31,6 @@ fn a_pull_is_told_once_that_its_consumer_has_another_leader() {
     }
 }
 
-#[test]
-fn a_creation_gets_its_reply_when_the_leader_fails_while_it_awaits_the_streams_leader() {
-    let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
-    let server = cluster.leading("");
-    cluster.hand_over("S", server);
-    cluster.drop_messages("$JSC.KNOWS.", None);
-    let inbox = cluster.subscribe(server, "created");
-    // A consumer that the stream's leader leads too needs no confirmation.
-    let held = (0..20).find(|n| {
-        let config = json!({ "durable_name": format!("c{n}"), "ack_policy": "explicit" });
-        let request = json!({ "stream_name": "S", "config": config }).to_string();
-        cluster.publish(
-            server,
-            &format!("$JS.API.CONSUMER.CREATE.S.c{n}"),
-            "created",
-            "",
-            &request,
-        );
-        cluster.seconds(2);
-        cluster.take(inbox).is_empty()
-    });
-    let leader = cluster.elected(&format!("S.c{}", held.expect("a held reply")));
-    cluster.kill(leader.expect("a leader"), false);
-    cluster.drop_nothing();
-    cluster.seconds(4);
-    assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0]);
-}
-
-#[test]
-fn info_requests_during_a_transfer_of_leadership_get_one_reply_each() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({}));
-    cluster.transit().job_time = (0..3).map(|server| (server, Duration::from_millis(20))).collect();
-    let inbox = cluster.subscribe(0, "info");
-    for (kind, name) in [("STREAM", "S"), ("CONSUMER", "S.c")] {
-        cluster.publish(0, &format!("$JS.API.{kind}.LEADER.STEPDOWN.{name}"), "nobody", "", "");
-        for _ in 0..50 {
-            cluster.run_for(Duration::from_millis(4));
-            cluster.publish(0, &format!("$JS.API.{kind}.INFO.{name}"), "info", "", "");
-        }
-        cluster.seconds(4);
-        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0; 50]);
-    }
-}
-
 /// Followers once dropped the reply for a leader that had stepped down before it applied the update.
 #[test]
 fn updates_during_a_transfer_of_leadership_get_one_reply_each() {

@@ -22,22 +22,22 @@ macro_rules! assert_has {
         $crate::shard::tests::operator::assert_fields(&$value, &serde_json::json!($($expected)+))
     };
 }
-pub(super) use assert_has;
+pub(crate) use assert_has;
 
 #[track_caller]
-pub(super) fn assert_fields(value: &Value, expected: &Value) {
+pub(crate) fn assert_fields(value: &Value, expected: &Value) {
     assert!(has(value, expected), "expected {expected}\nin {value}");
 }
 
 /// Asserts that a response is an error with that code, whose description contains `part`.
 #[track_caller]
-pub(super) fn assert_refused(response: &Value, code: u64, part: &str) {
+pub(crate) fn assert_refused(response: &Value, code: u64, part: &str) {
     let description = response["error"]["description"].as_str().unwrap_or_default();
     assert!(error_code(response) == code && description.contains(part), "{response}");
 }
 
 /// The numbers of the servers in the `cluster` object of an info, sorted.
-pub(super) fn peers_in(info: &Value) -> Vec<usize> {
+pub(crate) fn peers_in(info: &Value) -> Vec<usize> {
     let replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();
     let names = replicas.map(|replica| &replica["name"]).chain([&info["cluster"]["leader"]]);
     let mut peers: Vec<usize> = names.filter_map(number_of).collect();
@@ -49,24 +49,24 @@ fn number_of(name: &Value) -> Option<usize> {
     name.as_str()?.strip_prefix('s')?.parse().ok()
 }
 
-pub(super) fn payloads(messages: &[Incoming]) -> Vec<String> {
+pub(crate) fn payloads(messages: &[Incoming]) -> Vec<String> {
     messages.iter().map(|message| text(&message.payload)).collect()
 }
 
 /// The value of a header; empty if it is missing.
-pub(super) fn header_of(message: &Incoming, name: &str) -> String {
+pub(crate) fn header_of(message: &Incoming, name: &str) -> String {
     jetstream::headers::value(&message.header, name).map(text).unwrap_or_default()
 }
 
 /// The configuration of a durable consumer with these further fields.
-pub(super) fn durable(name: &str, mut config: Value) -> Value {
+pub(crate) fn durable(name: &str, mut config: Value) -> Value {
     (config["name"], config["durable_name"]) = (name.into(), name.into());
     config
 }
 
 /// The configuration of the ephemeral consumer `e`, which outlasts any test. It has one replica under limits
 /// retention.
-pub(super) fn ephemeral() -> Value {
+pub(crate) fn ephemeral() -> Value {
     json!({ "name": "e", "inactive_threshold": 3_600 * super::script::SECOND })
 }
 
@@ -81,21 +81,21 @@ fn body_of(request: &Value) -> String {
 impl TestCluster {
     /// The response to a request to the API, which may be an error. `null` is an empty body.
     #[track_caller]
-    pub fn call(&mut self, call: &str, request: Value) -> Value {
+    pub(crate) fn call(&mut self, call: &str, request: Value) -> Value {
         let response = self.ask(self.any(), &format!("$JS.API.{call}"), &body_of(&request));
         response.unwrap_or_else(|| panic!("no response to {call}\n{}", self.log()))
     }
 
     /// The same for a request that must succeed.
     #[track_caller]
-    pub fn call_ok(&mut self, call: &str, request: Value) -> Value {
+    pub(crate) fn call_ok(&mut self, call: &str, request: Value) -> Value {
         let response = self.call(call, request);
         assert_eq!(error_code(&response), 0, "{call}: {response}\n{}", self.log());
         response
     }
 
     /// Sends requests at the same time through different servers; returns the error codes, sorted.
-    pub fn call_at_once(&mut self, requests: &[(String, Value)]) -> Vec<u64> {
+    pub(crate) fn call_at_once(&mut self, requests: &[(String, Value)]) -> Vec<u64> {
         let inbox = self.subscribe(0, "responses");
         self.transit().delay = Duration::from_millis(5);
         for (n, (call, request)) in requests.iter().enumerate() {
@@ -112,7 +112,7 @@ impl TestCluster {
 
     /// The response to a request of the system account.
     #[track_caller]
-    pub fn call_as_system(&mut self, call: &str, request: Value) -> Value {
+    pub(crate) fn call_as_system(&mut self, call: &str, request: Value) -> Value {
         let (server, subject) = (self.any(), format!("$JS.API.{call}"));
         let reply = format!("response.{}", self.now.nanos());
         let inbox = self.subscribe_as_system(server, &reply);
@@ -128,32 +128,32 @@ impl TestCluster {
     }
 
     /// The JSON messages that came for a subscription.
-    pub fn take_json(&mut self, client: usize) -> Vec<Value> {
+    pub(crate) fn take_json(&mut self, client: usize) -> Vec<Value> {
         let parse = |message: &Incoming| serde_json::from_slice(&message.payload).expect("JSON");
         self.take(client).iter().map(parse).collect()
     }
 
     /// The response to a request to create a stream with exactly this configuration.
     #[track_caller]
-    pub fn try_stream(&mut self, config: Value) -> Value {
+    pub(crate) fn try_stream(&mut self, config: Value) -> Value {
         self.call(&format!("STREAM.CREATE.{}", config["name"].as_str().expect("a name")), config)
     }
 
     /// The same for a consumer.
     #[track_caller]
-    pub fn try_consumer(&mut self, stream: &str, config: Value) -> Value {
+    pub(crate) fn try_consumer(&mut self, stream: &str, config: Value) -> Value {
         let call = format!("CONSUMER.CREATE.{stream}.{}", config["name"].as_str().expect("a name"));
         self.call(&call, json!({ "stream_name": stream, "config": config }))
     }
 
     /// The assignment of a stream.
-    pub fn assignment(&self, stream: &str) -> StreamAssignment {
+    pub(crate) fn assignment(&self, stream: &str) -> StreamAssignment {
         (*self.assignments().stream("A", stream).expect("an assignment").assignment).clone()
     }
 
     /// The response to an update that changes these fields of an asset's configuration.
     #[track_caller]
-    pub fn try_update(&mut self, asset: &str, changes: Value) -> Value {
+    pub(crate) fn try_update(&mut self, asset: &str, changes: Value) -> Value {
         let changed = |mut config: Value| {
             let fields = changes.as_object().expect("an object").clone();
             config.as_object_mut().expect("an object").extend(fields);
@@ -169,7 +169,7 @@ impl TestCluster {
 
     /// The same for an update that must succeed.
     #[track_caller]
-    pub fn update(&mut self, asset: &str, changes: Value) -> Value {
+    pub(crate) fn update(&mut self, asset: &str, changes: Value) -> Value {
         let response = self.try_update(asset, changes);
         assert_eq!(error_code(&response), 0, "{response}\n{}", self.log());
         response
@@ -177,19 +177,19 @@ impl TestCluster {
 
     /// The response to a request for the info of an asset.
     #[track_caller]
-    pub fn info(&mut self, asset: &str) -> Value {
+    pub(crate) fn info(&mut self, asset: &str) -> Value {
         self.call(&format!("{}.INFO.{asset}", kind_of(asset)), Value::Null)
     }
 
     /// The server that leads an asset.
     #[track_caller]
-    pub fn leader(&mut self, asset: &str) -> usize {
+    pub(crate) fn leader(&mut self, asset: &str) -> usize {
         let info = self.info(asset);
         number_of(&info["cluster"]["leader"]).unwrap_or_else(|| panic!("no leader in {info}"))
     }
 
     /// The server that has won the election of an asset's group, even if it has not taken up its work yet.
-    pub fn elected(&self, asset: &str) -> Option<usize> {
+    pub(crate) fn elected(&self, asset: &str) -> Option<usize> {
         let (stream, consumer) = asset
             .split_once('.')
             .map_or((asset, None), |(stream, name)| (stream, Some(name.into())));
@@ -209,13 +209,13 @@ impl TestCluster {
     }
 
     /// A peer of an asset that does not lead it.
-    pub fn follower(&mut self, asset: &str) -> usize {
+    pub(crate) fn follower(&mut self, asset: &str) -> usize {
         number_of(&self.info(asset)["cluster"]["replicas"][0]["name"]).expect("a follower")
     }
 
     /// Makes a server the leader of an asset.
     #[track_caller]
-    pub fn make_leader(&mut self, asset: &str, server: usize) {
+    pub(crate) fn make_leader(&mut self, asset: &str, server: usize) {
         if self.leader(asset) != server {
             let request = json!({ "placement": { "preferred": format!("s{server}") } });
             self.call_ok(&format!("{}.LEADER.STEPDOWN.{asset}", kind_of(asset)), request);
@@ -225,7 +225,7 @@ impl TestCluster {
     }
 
     /// Makes a server the meta leader.
-    pub fn make_meta_leader(&mut self, server: usize) {
+    pub(crate) fn make_meta_leader(&mut self, server: usize) {
         if self.meta_leader() != Some(server) {
             let request = json!({ "placement": { "preferred": format!("s{server}") } });
             assert_has!(self.call_as_system("META.LEADER.STEPDOWN", request), { "success": true });
@@ -235,7 +235,7 @@ impl TestCluster {
     }
 
     /// The running servers that have a replica of an asset.
-    pub fn hosts(&self, asset: &str) -> Vec<usize> {
+    pub(crate) fn hosts(&self, asset: &str) -> Vec<usize> {
         let (stream, consumer) = asset.split_once('.').unwrap_or((asset, ""));
         let hosts = |server: &usize| {
             let member = self.running(*server);
@@ -250,7 +250,7 @@ impl TestCluster {
     /// Waits until an asset has a leader, no change of peers under way, and a current replica on exactly those
     /// of its peers that run. Returns its peers, sorted.
     #[track_caller]
-    pub fn settled(&mut self, asset: &str) -> Vec<usize> {
+    pub(crate) fn settled(&mut self, asset: &str) -> Vec<usize> {
         let (subject, mut info) = (format!("$JS.API.{}.INFO.{asset}", kind_of(asset)), Value::Null);
         for _ in 0..120 {
             self.run_for(Duration::from_millis(500));
@@ -272,14 +272,14 @@ impl TestCluster {
     }
 
     /// Stops a server gracefully, and waits until the others have taken over and know that it is offline.
-    pub fn take_down(&mut self, server: usize) {
+    pub(crate) fn take_down(&mut self, server: usize) {
         self.stop(server);
         self.seconds(8);
     }
 
     /// Asserts that a consumer has these fields in the `/jsz` of each of its servers.
     #[track_caller]
-    pub fn assert_on_replicas(&mut self, consumer: &str, expected: Value) {
+    pub(crate) fn assert_on_replicas(&mut self, consumer: &str, expected: Value) {
         self.seconds(1);
         let (stream, name) = consumer.split_once('.').expect("a consumer");
         let named = |list: &Value, name: &str| {
@@ -295,7 +295,7 @@ impl TestCluster {
     }
 
     /// Why `/healthz` of a server is not ok.
-    pub fn health_problem(&self, server: usize) -> Option<String> {
+    pub(crate) fn health_problem(&self, server: usize) -> Option<String> {
         let mut problems = self.shards(server).iter().filter_map(|shard| {
             let mut check = crate::shard::HealthCheck::default();
             while !check.is_done {
@@ -309,7 +309,7 @@ impl TestCluster {
     }
 
     /// The number of members of the meta group.
-    pub fn meta_size(&self) -> u32 {
+    pub(crate) fn meta_size(&self) -> u32 {
         let leader = self.meta_shard(self.meta_leader().expect("a meta leader"));
         leader.meta_report(self.now).expect("a report").cluster_size
     }

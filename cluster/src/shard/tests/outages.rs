@@ -3,8 +3,7 @@
 use super::operator::{assert_has, assert_refused, durable, peers_in};
 use super::script::{SECOND, numbers};
 use super::test_cluster::{Profile, TestCluster};
-use crate::entries::stream::StreamOp;
-use crate::shard::{MetaCompaction, Settings};
+use crate::shard::MetaCompaction;
 use jetstream::disk::{Disk, Durability};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -59,37 +58,6 @@ fn groups_without_a_quorum_have_no_leader_and_the_api_says_so() {
 }
 
 #[test]
-fn infos_show_a_server_as_offline_while_it_is_away() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.fill(0..5);
-    cluster.make_leader("S", 2);
-    cluster.take_down(2);
-    let replicas = |cluster: &mut TestCluster| {
-        let meta = json!(
-            cluster.meta_shard(cluster.meta_leader().expect("a leader")).meta_report(cluster.now)
-        );
-        [cluster.info("S")["cluster"]["replicas"].clone(), meta["replicas"].clone()]
-    };
-    for restarts in [false, true] {
-        if restarts {
-            [0, 1].into_iter().for_each(|server| cluster.stop(server));
-            [0, 1].into_iter().for_each(|server| cluster.start(server));
-            cluster.seconds(15);
-        }
-        cluster.fill(5..6);
-        for sorted in replicas(&mut cluster) {
-            assert_has!(sorted[0], { "current": true, "offline": null });
-            assert_has!(sorted[1], { "name": "s2", "current": false, "offline": true });
-        }
-    }
-    cluster.start(2);
-    cluster.seconds(10);
-    for sorted in replicas(&mut cluster) {
-        assert_has!(sorted[1], { "current": true, "offline": null });
-    }
-}
-
-#[test]
 fn assets_whose_servers_are_all_offline_are_listed_as_missing_and_can_only_be_deleted() {
     let mut cluster = TestCluster::super_cluster(&[3, 2]);
     cluster.add_stream(json!({}));
@@ -118,21 +86,6 @@ fn assets_whose_servers_are_all_offline_are_listed_as_missing_and_can_only_be_de
     let host = cluster.leader("S.c");
     cluster.take_down(host);
     assert_refused(&cluster.try_update("S.c", json!({ "num_replicas": 3 })), 10119, "offline");
-}
-
-#[test]
-fn every_server_shows_those_of_a_lost_cluster_as_offline() {
-    let mut cluster = TestCluster::super_cluster(&[3, 2]);
-    cluster.make_meta_leader(0);
-    [3, 4].into_iter().for_each(|server| cluster.kill(server, false));
-    cluster.seconds(160);
-    for server in 0..3 {
-        let replicas =
-            cluster.meta_shard(server).meta_report(cluster.now).expect("a report").replicas;
-        let offline =
-            replicas.into_iter().filter(|replica| replica.offline).map(|replica| replica.name);
-        assert_eq!(offline.collect::<Vec<_>>(), ["s3", "s4"]);
-    }
 }
 
 #[test]
@@ -170,74 +123,6 @@ fn a_single_replica_returns_with_its_latest_stream_and_consumer() {
     cluster.call_ok("CONSUMER.DELETE.S.c", Value::Null);
     cluster.restart_all(false);
     assert_refused(&cluster.info("S.c"), 10014, "");
-}
-
-#[test]
-fn a_returning_server_ends_up_with_the_assets_that_exist_now() {
-    for (is_down, by_snapshot) in [(true, false), (true, true), (false, false), (false, true)] {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.fill(0..5);
-        for name in ["c", "deleted"] {
-            cluster.add_consumer(durable(name, json!({})));
-        }
-        cluster.consume("c", 5);
-        for name in ["DELETED", "RECREATED"] {
-            cluster.add_stream(json!({ "name": name }));
-            cluster.send(name, "", "old");
-        }
-        if is_down {
-            cluster.kill(2, false)
-        } else {
-            cluster.cut_off(2, true)
-        }
-        cluster.seconds(12);
-
-        for call in [
-            "STREAM.DELETE.DELETED",
-            "STREAM.DELETE.RECREATED",
-            "CONSUMER.DELETE.S.c",
-            "CONSUMER.DELETE.S.deleted",
-        ] {
-            cluster.call_ok(call, Value::Null);
-        }
-        cluster.add_stream(json!({ "name": "PASSING" }));
-        cluster.try_consumer("PASSING", durable("c", json!({})));
-        cluster.call_ok("STREAM.DELETE.PASSING", Value::Null);
-        cluster.add_stream(json!({ "name": "RECREATED", "storage": "memory" }));
-        cluster.update("RECREATED", json!({ "subjects": ["updated"] }));
-        cluster.send("updated", "", "new");
-        cluster.add_consumer(json!({}));
-        cluster.consume("c", 1);
-        if by_snapshot {
-            cluster.discard_log(None);
-        }
-        if is_down {
-            cluster.start(2)
-        } else {
-            cluster.cut_off(2, false)
-        }
-
-        for restarts in [false, true] {
-            if restarts {
-                cluster.kill(2, false);
-                cluster.start(2);
-            }
-            cluster.seconds(12);
-            assert_eq!(cluster.settled("RECREATED"), [0, 1, 2]);
-            assert_eq!(cluster.content("RECREATED"), ["new"]);
-            cluster.assert_on_replicas(
-                "S.c",
-                json!({ "ack_floor": { "stream_seq": 1 }, "delivered": { "stream_seq": 1 } }),
-            );
-            assert_eq!(
-                ["DELETED", "PASSING", "S.deleted"].map(|asset| cluster.hosts(asset).len()),
-                [0; 3]
-            );
-            assert_eq!(cluster.health_problem(2), None);
-        }
-        cluster.make_leader("RECREATED", 2);
-        assert_has!(cluster.info("RECREATED")["config"], { "storage": "memory", "subjects": ["updated"] });
-    }
 }
 
 /// `meta_compact` and `meta_compact_size` once had no effect.
@@ -293,144 +178,6 @@ fn a_replica_that_catches_up_gets_deletions_and_message_ids() {
     assert_has!(cluster.send("s.a", "Nats-Msg-Id: once", "again"), { "seq": 21, "duplicate": true });
     cluster.restart_all(false);
     assert_eq!(cluster.content("S"), expected);
-}
-
-#[test]
-fn a_replica_is_unhealthy_while_it_catches_up_and_follows_a_purge_meanwhile() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.take_down(2);
-    cluster.fill(0..10);
-    cluster.discard_log(Some("S"));
-    cluster.drop_messages("$JSC.SYNC", None);
-    cluster.start(2);
-    cluster.seconds(5);
-    assert!(
-        cluster.health_problem(2).is_some_and(|problem| problem.contains("stream catching up"))
-    );
-    cluster.call_ok("STREAM.PURGE.S", Value::Null);
-    cluster.drop_nothing();
-    cluster.settled("S");
-    cluster.seconds(5);
-    assert_eq!(cluster.health_problem(2), None);
-    cluster.make_leader("S", 2);
-    assert_has!(cluster.info("S")["state"], { "messages": 0, "first_seq": 11 });
-}
-
-#[test]
-fn a_catch_up_sends_a_run_of_missing_sequences_as_one_entry() {
-    let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
-    cluster.call_ok("STREAM.PURGE.S", json!({ "seq": 1_000_000 }));
-    cluster.restart_all(false);
-    cluster.send_all(&[("s.a", "", "0"), ("s.a", "", ""), ("s.a", "", "2")]);
-    let wiretap = cluster.subscribe_as_system(0, "$JSC.R.*");
-    cluster.update("S", json!({ "num_replicas": 3 }));
-    cluster.settled("S");
-    assert_eq!(cluster.content("S"), ["0", "", "2"]);
-    assert_has!(cluster.info("S")["state"], { "first_seq": 1_000_000 });
-    let sent = cluster.take(wiretap).len();
-    assert!(
-        (2 * 4..=2 * 5).contains(&sent),
-        "{sent}: for each, a gap at most, the messages and the end"
-    );
-
-    cluster.take_down(2);
-    cluster.fill(0..100);
-    cluster.discard_log(Some("S"));
-    cluster.call_ok("STREAM.PURGE.S", Value::Null);
-    cluster.fill(100..105);
-    cluster.start(2);
-    assert_eq!(cluster.content("S"), numbers(100..105));
-    assert_eq!(cluster.take(wiretap).len(), 2, "the gap and the end");
-}
-
-/// Asks the leader of `S` for messages as a replica would; returns the subscription for them.
-fn request_catch_up(cluster: &mut TestCluster, request: Value) -> usize {
-    let inbox = format!("wiretap.{}", cluster.now.nanos());
-    let (client, sync) = (cluster.subscribe_as_system(0, &inbox), cluster.assignment("S").sync);
-    cluster.publish_as_system(0, &sync, &inbox, request.to_string().as_bytes());
-    cluster.seconds(1);
-    client
-}
-
-#[test]
-fn a_leader_serves_a_catch_up_only_from_what_it_has_applied() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.send("s.b", "", "first");
-    cluster.fill(2..100);
-    cluster.send("s.b", "", "last");
-    cluster.call_ok("STREAM.PURGE.S", json!({ "filter": "s.a" }));
-    let request = |sequence: u64, applied: u64| json!({ "peer": "peer", "first_seq": sequence, "last_seq": sequence, "delete_ranges": true, "min_applied": applied });
-    for is_last_deleted in [false, true] {
-        if is_last_deleted {
-            cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 100 }));
-        }
-        let client = request_catch_up(&mut cluster, request(5, 0));
-        let [gap, end] = &cluster.take(client)[..] else { panic!("not two entries") };
-        assert!(matches!(StreamOp::decode(&gap.payload), Ok(StreamOp::Gap { first: 5, count: 1 })));
-        assert!(end.payload.is_empty());
-    }
-    for (applied, entries) in [(1, 2), (1_000, 0)] {
-        let client = request_catch_up(&mut cluster, request(1, applied));
-        assert_eq!(cluster.take(client).len(), entries);
-    }
-}
-
-/// `max_outstanding_catchup` once had no effect.
-#[test]
-fn a_catch_up_keeps_to_its_window_and_ends_when_the_replica_reports_an_error() {
-    let mut cluster =
-        TestCluster::with(3, Settings { max_catch_up_bytes: 1_024, ..Settings::default() }, 0);
-    cluster.add_stream(json!({}));
-    cluster.take_down(2);
-    let body = "x".repeat(2_048);
-    cluster.send_all(&[("s.a", "", body.as_str()); 20]);
-    let client =
-        request_catch_up(&mut cluster, json!({ "peer": "peer", "first_seq": 1, "last_seq": 20 }));
-    for acknowledgement in ["", "an error"] {
-        let [message] = &cluster.take(client)[..] else { panic!("not one message under way") };
-        cluster.publish_as_system(
-            0,
-            &super::script::text(&message.reply),
-            "",
-            acknowledgement.as_bytes(),
-        );
-        cluster.seconds(1);
-    }
-    assert!(cluster.take(client).is_empty());
-    assert!(!cluster.server_subscriptions().iter().any(|subject| subject.starts_with("$JSC.ACK.")));
-
-    cluster.discard_log(Some("S"));
-    cluster.start(2);
-    assert_eq!(cluster.content("S").len(), 20);
-    assert!(cluster.log().contains("Catchup for stream 'A > S' complete"));
-}
-
-#[test]
-fn a_replica_refuses_a_catch_up_entry_that_is_out_of_order() {
-    use jetstream::stream::ReplicatedMessage;
-    for storage in ["file", "memory"] {
-        let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
-        cluster.take_down(2);
-        cluster.fill(0..1);
-        cluster.discard_log(Some("S"));
-        let (leader, sync) = (cluster.leader("S"), cluster.assignment("S").sync);
-        cluster.drop_messages(&sync, Some(leader));
-        let requests = cluster.subscribe_as_system(2, &sync);
-        cluster.start(2);
-        cluster.seconds(5);
-        let inbox = super::script::text(&cluster.take(requests).pop().expect("a request").reply);
-        let skip =
-            StreamOp::Message(ReplicatedMessage { after: 10, ..ReplicatedMessage::default() })
-                .encode()
-                .expect("an entry");
-        let errors = cluster.subscribe_as_system(2, "errors");
-        cluster.publish_as_system(2, &inbox, "errors", &skip);
-        cluster.seconds(1);
-        assert!(!cluster.take(errors).pop().expect("an answer").payload.is_empty());
-        cluster.drop_nothing();
-        assert_has!(cluster.send("s.a", "", "1"), { "seq": 2 });
-        assert_eq!(cluster.content("S"), numbers(0..2));
-    }
 }
 
 #[test]
@@ -672,32 +419,4 @@ fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_a
         servers.fill(1..2);
         assert_eq!(servers.content("S"), numbers(0..2));
     }
-}
-
-#[test]
-fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
-    let mut servers = TestCluster::with_stream(json!({ "num_replicas": 2 }));
-    servers.add_consumer(json!({}));
-    let cut = servers.leader("S.c");
-    servers.inside(cut, "S", |cluster, cx| {
-        cluster.leadership.observe_account(
-            "A",
-            Some(Duration::from_secs(5)),
-            &mut cluster.assets,
-            cx,
-        )
-    });
-    servers.seconds(4);
-    assert_eq!(servers.leader("S.c"), cut);
-    for _ in 0..3 {
-        servers.seconds(2);
-        servers.settled("S.c");
-        assert_ne!(servers.leader("S.c"), cut);
-        servers.step_down("S.c");
-    }
-    servers.inside(cut, "S", |cluster, cx| {
-        cluster.leadership.observe_account("A", None, &mut cluster.assets, cx)
-    });
-    servers.settled("S.c");
-    servers.make_leader("S.c", cut);
 }

@@ -86,27 +86,6 @@ fn streams_are_there_again_after_a_crash_of_everything() {
 }
 
 #[test]
-fn the_cluster_goes_on_without_its_leader() {
-    let mut cluster = TestCluster::new(3);
-    let leader = cluster.meta_leader().expect("a leader");
-    let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.kill(leader, false);
-    cluster.wait_until("another leader", |cluster| {
-        cluster.meta_leader().is_some_and(|new| new != leader)
-    });
-    // Until then, the only replica could be placed on the server that is gone.
-    cluster.wait_until("the loss is noticed", |cluster| {
-        let meta = cluster.meta_of(cluster.meta_leader().expect("a leader"));
-        !meta.nodes.is_online(crate::meta::nodes::peer_id(&format!("s{leader}")))
-    });
-    cluster.api(other, "STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);
-    cluster.start(leader);
-    cluster.run_for(Duration::from_secs(15));
-    assert_eq!(cluster.api(leader, "STREAM.NAMES", "")["streams"], json!(["S"]));
-    cluster.api(third, "STREAM.DELETE.S", "");
-}
-
-#[test]
 fn what_is_wrong_with_a_request_is_told_once() {
     let mut cluster = TestCluster::new(3);
     cluster.api(0, "STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);

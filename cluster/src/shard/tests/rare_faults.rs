@@ -2,7 +2,6 @@
 
 use super::script::{SECOND, error_code, numbers};
 use super::test_cluster::TestCluster;
-use crate::shard::Settings;
 use serde_json::json;
 use std::time::Duration;
 
@@ -71,78 +70,6 @@ fn a_member_that_returns_after_a_week_takes_over_what_has_happened() {
     ["", "S", "S.c"].into_iter().for_each(|asset| cluster.hand_over(asset, away));
     cluster.fill(12..13);
     assert_eq!(cluster.consume("c", 20), numbers(12..13));
-}
-
-/// The two meta groups once became one without a word in the log, with different assignments on its members, and had
-/// no quorum when the route was removed.
-#[test]
-fn two_clusters_of_one_name_stay_apart_when_a_route_joins_them() {
-    for (elections, compacts) in [(0, false), (1, false), (3, true)] {
-        let mut cluster = TestCluster::with(
-            3,
-            Settings { expected_servers: 3, ..Settings::default() },
-            elections,
-        );
-        let border = || (0..3).flat_map(|left| (3..6).map(move |right| (left, right)));
-        cluster.transit().cuts.extend(border());
-        (3..6).for_each(|server| assert_eq!(cluster.add_server(), server));
-        cluster.seconds(15);
-        let sides = [(0, "LEFT"), (3, "RIGHT")];
-        for (server, name) in sides {
-            cluster.api(
-                server,
-                &format!("STREAM.CREATE.{name}"),
-                &json!({ "name": name, "num_replicas": 3 }).to_string(),
-            );
-            assert_eq!(cluster.ask(server, name, "before").expect("an answer")["seq"], 1);
-        }
-        (0..elections).for_each(|_| drop(cluster.administer("META.LEADER.STEPDOWN", "")));
-        if compacts {
-            cluster.discard_log(None);
-        }
-        cluster.transit().cuts.clear();
-        cluster.seconds(15);
-        assert!(
-            cluster.log().contains("remove the routes between the two clusters"),
-            "{}",
-            cluster.log()
-        );
-        for server in 0..6 {
-            cluster.stop(server);
-            cluster.seconds(2);
-            cluster.start(server);
-            cluster.converge();
-        }
-        cluster.transit().cuts.extend(border());
-        cluster.converge();
-        for (server, name) in sides {
-            assert_eq!(
-                cluster.api(server, "STREAM.NAMES", "")["streams"],
-                json!([name]),
-                "{}",
-                cluster.log()
-            );
-            assert_eq!(cluster.ask(server, name, "after").expect("an answer")["seq"], 2);
-            assert_eq!(cluster.content(name), ["before", "after"]);
-        }
-        assert!((0..6).all(|server| cluster.cluster_of(server).shards.view().members.len() == 3));
-    }
-}
-
-#[test]
-fn a_member_follows_a_leader_that_has_joined_in_its_absence() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let away = (cluster.leading("") + 1) % 3;
-    cluster.stop(away);
-    let new = cluster.add_server();
-    cluster.wait_until("four members", |cluster| {
-        cluster.meta_leader().is_some() && cluster.meta_size() == 4
-    });
-    cluster.converge();
-    cluster.hand_over("", new);
-    cluster.start(away);
-    cluster.converge();
-    assert_eq!(cluster.cluster_of(away).shards.view().members.len(), 4);
 }
 
 /// The meta log's directory could not be created, and that counted as a lasting error (seed 5360).

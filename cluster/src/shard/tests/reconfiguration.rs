@@ -7,26 +7,25 @@ use crate::meta::group::Group;
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use crate::raft::types::PeerId;
-use jetstream::util::time::DateTime;
 use serde_json::{Value, json};
 use std::ops::Range;
 use std::time::Duration;
 
 /// Keeps changes of peers from advancing, until [`TestCluster::drop_nothing`].
-fn stall_changes(cluster: &mut TestCluster) {
+pub(crate) fn stall_changes(cluster: &mut TestCluster) {
     cluster.drop_messages("ASSIGNMENT.RECONCILE", None);
 }
 
-fn placed_in(cluster: &str) -> Value {
+pub(crate) fn placed_in(cluster: &str) -> Value {
     json!({ "placement": { "tags": [cluster] } })
 }
 
-fn peer_ids(servers: Range<usize>) -> Vec<PeerId> {
+pub(crate) fn peer_ids(servers: Range<usize>) -> Vec<PeerId> {
     servers.map(|server| peer_id(&format!("s{server}"))).collect()
 }
 
 /// Two clusters of three. The stream is in `C0`, with ten messages and a consumer that has acknowledged four.
-fn two_clusters(replicas: usize) -> TestCluster {
+pub(crate) fn two_clusters(replicas: usize) -> TestCluster {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
     cluster.add_stream(json!({ "num_replicas": replicas, "placement": { "tags": ["C0"] } }));
     cluster.add_consumer(json!({}));
@@ -50,7 +49,7 @@ fn assert_arrives(servers: &mut TestCluster, cluster: &str, replicas: usize) {
     assert_has!(servers.info("S.c"), { "cluster": { "name": cluster }, "ack_floor": { "stream_seq": 4 } });
 }
 
-fn cancel_move(cluster: &mut TestCluster) -> Value {
+pub(crate) fn cancel_move(cluster: &mut TestCluster) -> Value {
     cluster.call_as_system("ACCOUNT.STREAM.CANCEL_MOVE.A.S", Value::Null)
 }
 
@@ -358,24 +357,6 @@ fn a_target_that_keeps_changing_never_gives_a_group_the_peers_of_three_clusters(
 }
 
 #[test]
-fn the_desired_state_shows_when_its_target_was_set() {
-    let mut cluster = two_clusters(3);
-    stall_changes(&mut cluster);
-    let before = cluster.now;
-    let created = |cluster: &mut TestCluster| {
-        let shown = cluster.info("S")["cluster"]["desired"]["created"].clone();
-        serde_json::from_value::<DateTime>(shown).expect("a time").to_timestamp()
-    };
-    cluster.update("S", placed_in("C1"));
-    let (moved, replied) = (created(&mut cluster), cluster.now);
-    assert!((before..=replied).contains(&moved));
-    cluster.seconds(5);
-    assert_eq!(created(&mut cluster), moved);
-    cancel_move(&mut cluster);
-    assert!(created(&mut cluster) > replied);
-}
-
-#[test]
 fn a_move_under_way_can_be_cancelled_but_not_changed() {
     for milliseconds in [0, 20, 150] {
         let mut cluster = two_clusters(3);
@@ -397,50 +378,9 @@ fn a_move_under_way_can_be_cancelled_but_not_changed() {
     }
 }
 
-fn move_stream(cluster: &mut TestCluster, from: Option<usize>, tags: &[String]) {
+pub(crate) fn move_stream(cluster: &mut TestCluster, from: Option<usize>, tags: &[String]) {
     let request = json!({ "server": from.map(|server| format!("s{server}")).unwrap_or_default(), "tags": tags });
     assert_has!(cluster.call_as_system("ACCOUNT.STREAM.MOVE.A.S", request), { "error": null });
-}
-
-#[test]
-fn the_system_account_moves_one_replica_at_a_time() {
-    for replicas in 1..=3 {
-        let mut cluster = TestCluster::super_cluster(&[4, 1]);
-        cluster.add_stream(json!({ "num_replicas": replicas }));
-        cluster.add_consumer(json!({}));
-        cluster.add_consumer(ephemeral());
-        cluster.fill(0..10);
-        let mut peers = cluster.settled("S");
-        let bytes = cluster.call("INFO", Value::Null)["storage"].clone();
-        for round in 0..6 {
-            let (from, spare) =
-                (peers[round % replicas], (0..4).find(|n| !peers.contains(n)).expect("a server"));
-            let tags = Vec::from_iter((round % 3 > 0).then(|| format!("s{spare}")));
-            let mut order = cluster.assignment("S").group.peers;
-            move_stream(&mut cluster, (round < 5).then_some(from), &tags);
-            let is_cancelled = round == 1 && error_code(&cancel_move(&mut cluster)) == 0;
-            let before = std::mem::replace(&mut peers, cluster.settled("S"));
-            let new: Vec<usize> =
-                peers.iter().copied().filter(|peer| !before.contains(peer)).collect();
-            assert_eq!(
-                (peers.len(), new.len()),
-                (replicas, usize::from(round != 1)),
-                "round {round}"
-            );
-            assert!(is_cancelled || round == 5 || !peers.contains(&from));
-            assert!(is_cancelled || tags.is_empty() || new == [spare]);
-            // Those that stay keep their order, and the new peer is the last.
-            let ids = |servers: &[usize]| {
-                servers.iter().flat_map(|n| peer_ids(*n..n + 1)).collect::<Vec<_>>()
-            };
-            order.retain(|peer| ids(&peers).contains(peer));
-            assert_eq!(cluster.assignment("S").group.peers, [order, ids(&new)].concat());
-            assert_eq!(cluster.settled("S.c"), peers);
-            assert_eq!(cluster.consume("e", 1), [round.to_string()]);
-            assert_eq!(cluster.content("S"), numbers(0..10));
-            assert_eq!(cluster.call("INFO", Value::Null)["storage"], bytes);
-        }
-    }
 }
 
 #[test]

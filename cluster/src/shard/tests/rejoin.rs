@@ -9,76 +9,9 @@ use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
 
-fn remove(cluster: &TestCluster, server: usize, dir: &str) {
+pub(crate) fn remove(cluster: &TestCluster, server: usize, dir: &str) {
     assert!(cluster.disk(server).exists(Path::new(dir)), "{dir}");
     remove_dir_if_exists(cluster.disk(server), Path::new(dir)).expect("removed");
-}
-
-#[test]
-fn a_server_learns_what_was_created_changed_deleted_and_recreated_meanwhile() {
-    for by_snapshot in [false, true] {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.add_stream(json!({ "name": "T", "subjects": ["t"] }));
-        cluster.send_all(&[("t", "", "old"); 5]);
-        ["c", "gone", "again"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
-        cluster.add_durable("push", json!({ "deliver_subject": "before" }));
-        cluster.fill(0..3);
-        assert_eq!((cluster.consume("c", 1).len(), cluster.consume("again", 3).len()), (1, 3));
-        let away = (cluster.leading("") + 1) % 3;
-        cluster.stop(away);
-        cluster.seconds(6);
-        cluster.edit("S", json!({ "description": "updated" }));
-        for call in ["STREAM.DELETE.T", "CONSUMER.DELETE.S.gone", "CONSUMER.DELETE.S.again"] {
-            cluster.api(cluster.any(), call, "");
-        }
-        cluster.add_stream(json!({ "name": "T", "subjects": ["u"] }));
-        cluster.send("u", "", "new");
-        ["again", "new"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
-        cluster.add_durable("push", json!({ "deliver_subject": "after" }));
-        let inboxes = ["before", "after"].map(|subject| cluster.subscribe(cluster.any(), subject));
-        if by_snapshot {
-            cluster.outdate_log("");
-        }
-        cluster.start(away);
-        cluster.converge();
-        assert_eq!(
-            (cluster.content("S"), cluster.content("T")),
-            (numbers(0..3), vec!["new".to_owned()])
-        );
-        assert_eq!(cluster.stored_logs(away), cluster.stored_logs((away + 1) % 3));
-        let member = cluster.running(away);
-        let entry = member.engine().hosted("A", "S").and_then(|id| member.engine().entry(id));
-        let consumers = entry.expect("a replica").consumers().public();
-        let names: Vec<&str> = consumers.map(|consumer| consumer.name()).collect();
-        assert_eq!(names, ["again", "c", "new", "push"]);
-        ["S.c", "S.again", "S.push"].into_iter().for_each(|name| cluster.hand_over(name, away));
-        assert_eq!(
-            (cluster.consume("c", 3), cluster.consume("again", 3)),
-            (numbers(1..3), numbers(0..3))
-        );
-        assert_eq!(inboxes.map(|inbox| cluster.take(inbox).is_empty()), [true, false]);
-    }
-}
-
-#[test]
-fn replaying_the_meta_log_opens_only_the_last_stream_of_a_name() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
-    // The snapshot has the first stream; all that follows is in the log.
-    cluster.seconds(3);
-    cluster.api(0, "CONSUMER.DELETE.S.d", "");
-    cluster.try_update("S", json!({ "num_replicas": 1 }));
-    for config in [json!({}), json!({ "num_replicas": 1, "subjects": ["s.a"] })] {
-        cluster.api(0, "STREAM.DELETE.S", "");
-        cluster.add_stream(config);
-    }
-    cluster.add_consumer(json!({}));
-    let config = cluster.info_of("S")["config"].take();
-    cluster.restart_all(true);
-    cluster.converge();
-    assert_eq!(cluster.info_of("S")["config"], config);
-    assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["consumers"], json!(["c"]));
-    assert!((0..3).all(|server| cluster.stored_logs(server).is_empty()));
 }
 
 #[test]
@@ -102,28 +35,6 @@ fn creating_a_stream_again_while_its_only_server_is_away_keeps_its_messages() {
     cluster.start(host);
     cluster.converge();
     assert_eq!(cluster.content("S"), numbers(0..10));
-}
-
-#[test]
-fn a_server_whose_meta_state_is_lost_or_corrupt_keeps_its_streams() {
-    for is_lost in [true, false] {
-        let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
-        cluster.fill(0..10);
-        let (host, meta) = (cluster.leading("S"), format!("{LOGS}/_meta_"));
-        cluster.outdate_log("");
-        cluster.stop(host);
-        if is_lost {
-            remove(&cluster, host, &meta);
-        } else {
-            let dir = Path::new(&meta).join("snapshots");
-            let snapshot =
-                cluster.disk(host).list(&dir).expect("snapshots").pop().expect("a snapshot");
-            assert!(cluster.disk(host).flip_bit(&dir.join(snapshot.name), 30, 0));
-        }
-        cluster.start(host);
-        cluster.converge();
-        assert_eq!(cluster.content("S"), numbers(0..10));
-    }
 }
 
 #[test]
@@ -202,22 +113,8 @@ fn an_emptied_interest_stream_keeps_its_sequences_when_disks_and_stores_are_lost
     }
 }
 
-#[test]
-fn a_replica_catches_up_whose_next_messages_have_expired() {
-    let mut cluster = TestCluster::with_stream(json!({ "max_age": 100 * SECOND }));
-    cluster.fill(0..5);
-    let away = cluster.followers("S")[0];
-    cluster.stop(away);
-    cluster.fill(5..10);
-    cluster.outdate_log("S");
-    cluster.fill(10..15);
-    cluster.start(away);
-    assert_eq!(cluster.extent("S"), [5, 11, 15]);
-    assert!(!cluster.log().contains("critical"), "{}", cluster.log());
-}
-
 /// A follower has got its leader's snapshot, and none of the ten messages that it stands for.
-fn catching_up() -> (TestCluster, usize) {
+pub(crate) fn catching_up() -> (TestCluster, usize) {
     let mut cluster = TestCluster::with_stream(json!({}));
     let away = cluster.followers("S")[0];
     cluster.stop(away);
@@ -229,65 +126,6 @@ fn catching_up() -> (TestCluster, usize) {
         cluster.health_problem(away).is_some_and(|why| why.contains("stream catching up"))
     });
     (cluster, away)
-}
-
-#[test]
-fn a_replica_that_stops_in_a_catch_up_keeps_the_leaders_snapshot() {
-    let (mut cluster, away) = catching_up();
-    cluster.fill(10..12);
-    for _ in 0..2 {
-        (0..3).filter(|server| *server != away).for_each(|server| cluster.stop(server));
-        cluster.stop(away);
-        cluster.start(away);
-        cluster.seconds(20);
-        assert!(cluster.health_problem(away).is_some());
-    }
-    (0..3).filter(|server| *server != away).for_each(|server| cluster.start(server));
-    cluster.mute(&[]);
-    assert_eq!(cluster.content("S"), numbers(0..12));
-}
-
-#[test]
-fn a_catch_up_that_ends_early_or_brings_garbage_is_asked_for_again() {
-    let (mut cluster, away) = catching_up();
-    let requests = cluster.subscribe_as_system(away, "$JSC.SYNC.>");
-    for response in [&b""[..], b"\x0e\x80", b"\x05{}"] {
-        cluster.seconds(4);
-        let request =
-            cluster.take(requests).pop().unwrap_or_else(|| panic!("no request\n{}", cluster.log()));
-        cluster.publish_as_system(away, &text(&request.reply), "", response);
-    }
-    cluster.mute(&[]);
-    assert_eq!(cluster.content("S"), numbers(0..10));
-}
-
-#[test]
-fn a_stream_that_is_deleted_in_a_catch_up_stays_deleted() {
-    let (mut cluster, away) = catching_up();
-    cluster.api(0, "STREAM.DELETE.S", "");
-    cluster.mute(&[]);
-    cluster.seconds(10);
-    assert!(
-        cluster.running(away).engine().hosted("A", "S").is_none()
-            && cluster.stored_logs(away).is_empty()
-    );
-    assert!(
-        cluster.cluster_of(away).work.open_catch_ups() == 0
-            && cluster.health_problem(away).is_none()
-    );
-}
-
-#[test]
-fn a_replica_without_room_for_its_catch_up_is_not_current_until_it_has_room() {
-    let (mut cluster, away) = catching_up();
-    cluster.synced_disk(away).fill_up();
-    // More than the last block of its files has room for.
-    cluster.send_all(&[("s.a", "", "x".repeat(100_000).as_str()); 3]);
-    cluster.mute(&[]);
-    cluster.seconds(15);
-    assert!(cluster.health_problem(away).is_some() && cluster.common_content("S").is_err());
-    cluster.disk(away).set_capacity(None);
-    assert_eq!(cluster.extent("S"), [13, 1, 13]);
 }
 
 #[test]
@@ -356,40 +194,6 @@ fn the_meta_log_is_replaced_by_a_snapshot_soon_after_each_change() {
         cluster.seconds(4);
         assert!((0..3).all(|server| pending(&cluster, server) == Some(0)));
     }
-}
-
-#[test]
-fn ephemeral_consumers_go_that_expired_while_there_was_no_meta_leader() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    for n in 0..9 {
-        cluster.add_consumer(
-            json!({ "name": format!("e{n}"), "mem_storage": true, "inactive_threshold": SECOND }),
-        );
-    }
-    (0..3).for_each(|server| cluster.stop(server));
-    cluster.start(0);
-    cluster.seconds(20);
-    (1..3).for_each(|server| cluster.start(server));
-    cluster.seconds(45);
-    let list = cluster.api(0, "CONSUMER.LIST.S", "");
-    assert!(list["consumers"] == json!([]) && list["missing"].is_null(), "{list}");
-}
-
-#[test]
-fn a_returning_server_does_not_delete_the_consumer_that_has_replaced_its_own() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let config = |subject| json!({ "name": "e", "deliver_subject": subject, "mem_storage": true, "inactive_threshold": 2 * SECOND });
-    cluster.add_consumer(config("old"));
-    let host = cluster.leading("S.e");
-    cluster.cut_off(host, true);
-    cluster.seconds(20);
-    let inbox = cluster.subscribe(cluster.any(), "new");
-    cluster.api(cluster.any(), "CONSUMER.DELETE.S.e", "");
-    cluster.add_consumer(config("new"));
-    cluster.cut_off(host, false);
-    cluster.seconds(70);
-    cluster.fill(0..1);
-    assert_eq!(cluster.take(inbox).len(), 1);
 }
 
 #[test]

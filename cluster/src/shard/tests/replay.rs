@@ -1,9 +1,8 @@
 //! Nothing reads a replica before its replay has ended, and replay gives the same state.
 
-use super::script::{SECOND, merged, numbers, text};
+use super::script::{SECOND, merged, numbers};
 use super::test_cluster::TestCluster;
 use serde_json::{Value, json};
-use std::time::Duration;
 
 fn update(cluster: &mut TestCluster, fields: Value) -> Value {
     let config = merged(json!({ "name": "S", "subjects": ["s.>"], "num_replicas": 3 }), fields);
@@ -97,40 +96,4 @@ fn the_reply_to_an_update_shows_the_lowered_limit_enforced() {
     cluster.fill(0..10);
     assert_eq!(update(&mut cluster, json!({ "max_msgs": 2 }))["state"]["messages"], 2);
     assert_eq!(cluster.content("S"), numbers(8..10));
-}
-
-#[test]
-fn a_watcher_gets_no_replaced_value_after_a_restart() {
-    let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 2 }));
-    (0..5).for_each(|n| cluster.fill(n..n + 1));
-    let inbox = cluster.subscribe(0, "watch");
-    cluster.add_consumer(json!({
-        "deliver_subject": "watch", "deliver_policy": "last_per_subject", "filter_subject": "s.>",
-        "ack_policy": "none", "num_replicas": 1, "mem_storage": true,
-    }));
-    cluster.restart_all(true);
-    let values: Vec<String> = cluster.take(inbox).iter().map(|it| text(&it.payload)).collect();
-    assert_eq!(values, ["4", "4"]);
-}
-
-#[test]
-fn order_per_key_holds_while_the_stream_is_replayed() {
-    for replicas in [1, 3] {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.add_consumer(json!({
-            "num_replicas": replicas, "ack_wait": 600 * SECOND,
-            "metadata": { "max_ack_pending_per_subject": "1" },
-        }));
-        cluster.fill(0..10);
-        let first = cluster.fetch("c", 10);
-        cluster.run_for(Duration::from_millis(500));
-        // The consumer elects its leader first.
-        cluster.mute(&["$NRG.V.S-"]);
-        cluster.restart_all(true);
-        cluster.mute(&[]);
-        cluster.seconds(20);
-        assert_eq!(cluster.fetch("c", 10).len(), 0, "R{replicas}");
-        cluster.ask(0, &text(&first[0].reply), "+ACK").expect("a confirmation");
-        assert_eq!(cluster.consume("c", 10), ["1"]);
-    }
 }

@@ -3,16 +3,19 @@
 use super::inspection::figures;
 use super::script::{SECOND, error_code, numbers, text};
 use super::test_cluster::{Profile, TestCluster};
-use crate::shard::Settings;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-fn replicas(count: usize) -> Value {
+pub(crate) fn replicas(count: usize) -> Value {
     json!({ "num_replicas": count })
 }
 
 /// Servers with the stream and its consumer, which has acknowledged four of ten messages.
-fn half_consumed(mut cluster: TestCluster, stream: Value, consumer: Value) -> TestCluster {
+pub(crate) fn half_consumed(
+    mut cluster: TestCluster,
+    stream: Value,
+    consumer: Value,
+) -> TestCluster {
     cluster.add_stream(stream);
     cluster.add_consumer(consumer);
     cluster.fill(0..10);
@@ -218,61 +221,6 @@ fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
     }
 }
 
-/// Scales a stream under load, and cuts the power of its leader or of all servers after so many steps. Whether the
-/// change was still under way then.
-fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool) -> bool {
-    let cluster = TestCluster::with(3, Settings::default(), steps << 8);
-    let mut cluster = half_consumed(cluster, replicas(from), json!({}));
-    let (leader, acks) = (cluster.leading("S"), cluster.subscribe(0, "acks.*"));
-    cluster.transit().delay = Duration::from_millis(4);
-    cluster.transit().job_time = (0..3).map(|server| (server, Duration::from_millis(4))).collect();
-    cluster.begin_edit(replicas(to));
-    for step in 0..steps {
-        cluster.publish(0, "s.a", &format!("acks.{step}"), "", &format!("step {step}"));
-        cluster.run_for(Duration::from_millis(12));
-    }
-    let is_under_way = cluster.assigned("S").desired.is_some();
-    let victims = if hits_all { 0..3 } else { leader..leader + 1 };
-    victims.clone().for_each(|server| cluster.kill(server, true));
-    cluster.seconds(3);
-    victims.for_each(|server| cluster.start(server));
-    cluster.converge();
-    cluster.fill(10..11);
-    cluster.content("S");
-    let stored = cluster.common_content("S").expect("equal replicas");
-    let case = format!("{from} to {to} after {steps} steps, all: {hits_all}");
-    for (reply, ack) in cluster.take_routed(acks) {
-        let ack: Value = serde_json::from_slice(&ack.payload).expect("JSON");
-        if let Some(sequence) = ack["seq"].as_u64().filter(|_| error_code(&ack) == 0) {
-            assert_eq!(stored.get(&sequence), Some(&reply.replace("acks.", "step ")), "{case}");
-        }
-    }
-    cluster.leading("S.c");
-    assert_eq!(cluster.consume("c", 6), numbers(4..10), "{case}\n{}", cluster.log());
-    is_under_way
-}
-
-/// A server that lost its power just as it became the only replica took its last log for an orphan, and deleted it
-/// while it was replayed. `SCALING_STRIDE=1` tries every step.
-#[test]
-fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
-    let stride =
-        std::env::var("SCALING_STRIDE").map_or(5, |steps| steps.parse().expect("a number"));
-    for change in [(3, 1), (1, 3)] {
-        let (mut interrupted, mut late) = (0, 0);
-        // The last runs lose their power just after the end of the change.
-        for steps in (1..200).step_by(stride) {
-            let is_under_way = scale_with_power_loss(change, steps, steps % 2 == 0);
-            interrupted += u32::from(is_under_way);
-            late += u32::from(!is_under_way && interrupted > 0);
-            if late == 4 {
-                break;
-            }
-        }
-        assert!(interrupted > 5 && late == 4, "{change:?}: {interrupted} {late}");
-    }
-}
-
 /// The only server with the data is gone before the change reaches it, and learns of it from a snapshot.
 #[test]
 fn a_scale_up_waits_for_the_server_that_has_the_data() {
@@ -376,29 +324,6 @@ fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
     }
     cluster.edit("T", json!({ "sources": [{ "name": "S" }] }));
     assert_eq!(cluster.content("T"), numbers(7..10));
-}
-
-#[test]
-fn the_info_of_a_stream_shows_what_its_scale_up_waits_for() {
-    let mut servers = half_consumed(TestCluster::new(3), replicas(1), json!({}));
-    servers.transit().delay = Duration::from_millis(60);
-    servers.begin_edit(replicas(3));
-    let (host, mut seen) = (servers.leading("S"), Vec::new());
-    for _ in 0..200 {
-        let cluster = servers.api(host, "STREAM.INFO.S", "")["cluster"].take();
-        let all = cluster["replicas"].as_array().into_iter().flatten();
-        let pending = all.filter(|replica| replica["pending"] == true).count();
-        let desired = cluster["desired"]["replicas"].as_array().map_or(0, Vec::len);
-        let status = &cluster["desired"]["status"];
-        let is_adding =
-            status["description"].as_str().is_some_and(|text| text.starts_with("adding peer s"));
-        seen.push((desired, status["type"].as_str().map(str::to_owned), is_adding, pending));
-    }
-    assert!(seen.contains(&(3, Some("meta".to_owned()), false, 0)), "{seen:?}");
-    assert!(seen.contains(&(3, Some("membership".to_owned()), true, 1)), "{seen:?}");
-    servers.converge();
-    let cluster = servers.info_of("S")["cluster"].to_string();
-    assert!(!cluster.contains("desired") && !cluster.contains("pending"), "{cluster}");
 }
 
 #[test]

@@ -5,22 +5,22 @@ use jetstream::shard::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-pub(super) const SECOND: i64 = 1_000_000_000;
+pub(crate) const SECOND: i64 = 1_000_000_000;
 
-pub(super) fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-pub(super) fn error_code(response: &Value) -> u64 {
+pub(crate) fn error_code(response: &Value) -> u64 {
     response["error"]["err_code"].as_u64().unwrap_or(0)
 }
 
 /// A header block with these lines.
-pub(super) fn header(lines: &str) -> String {
+pub(crate) fn header(lines: &str) -> String {
     if lines.is_empty() { String::new() } else { format!("NATS/1.0\r\n{lines}\r\n\r\n") }
 }
 
-pub(super) fn merged(mut usual: Value, changes: Value) -> Value {
+pub(crate) fn merged(mut usual: Value, changes: Value) -> Value {
     let changes = changes.as_object().cloned().unwrap_or_default();
     usual.as_object_mut().expect("an object").extend(changes);
     usual
@@ -28,13 +28,13 @@ pub(super) fn merged(mut usual: Value, changes: Value) -> Value {
 
 impl TestCluster {
     /// Three servers with the stream, whose configuration has these further fields.
-    pub fn with_stream(config: Value) -> TestCluster {
+    pub(crate) fn with_stream(config: Value) -> TestCluster {
         let mut cluster = TestCluster::new(3);
         cluster.add_stream(config);
         cluster
     }
 
-    pub fn add_stream(&mut self, config: Value) {
+    pub(crate) fn add_stream(&mut self, config: Value) {
         let mut usual = json!({ "name": "S", "num_replicas": 3 });
         if config["name"].is_null() {
             usual["subjects"] = json!(["s.>"]);
@@ -45,7 +45,7 @@ impl TestCluster {
     }
 
     /// Creates or updates a consumer of the stream; by default the durable `c` with explicit acknowledgements.
-    pub fn add_consumer(&mut self, config: Value) -> Value {
+    pub(crate) fn add_consumer(&mut self, config: Value) -> Value {
         let mut usual = json!({ "name": "c", "ack_policy": "explicit" });
         if config["name"].is_null() {
             usual["durable_name"] = json!("c");
@@ -55,12 +55,12 @@ impl TestCluster {
         self.api(self.any(), &subject, &json!({ "stream_name": "S", "config": config }).to_string())
     }
 
-    pub fn seconds(&mut self, seconds: u64) {
+    pub(crate) fn seconds(&mut self, seconds: u64) {
         self.run_for(Duration::from_secs(seconds));
     }
 
     /// A server that clients can use.
-    pub fn any(&self) -> usize {
+    pub(crate) fn any(&self) -> usize {
         (0..self.servers()).find(|server| self.is_reachable(*server)).expect("a server")
     }
 
@@ -73,7 +73,7 @@ impl TestCluster {
     }
 
     /// Waits until a stream has a leader.
-    pub fn leader_of(&mut self, stream: &str) -> usize {
+    pub(crate) fn leader_of(&mut self, stream: &str) -> usize {
         self.leader_where(|cluster, server| {
             let member = cluster.running(server);
             member
@@ -83,19 +83,19 @@ impl TestCluster {
         })
     }
 
-    pub fn consumer_leader(&mut self) -> usize {
+    pub(crate) fn consumer_leader(&mut self) -> usize {
         self.leader_where(TestCluster::leads_consumer)
     }
 
     /// Has the leader of a stream (`S`) or a consumer (`S.c`) step down.
-    pub fn step_down(&mut self, name: &str) {
+    pub(crate) fn step_down(&mut self, name: &str) {
         let kind = if name.contains('.') { "CONSUMER" } else { "STREAM" };
         self.api(self.any(), &format!("{kind}.LEADER.STEPDOWN.{name}"), "");
         self.seconds(1);
     }
 
     /// Sends messages (subject, header lines, payload) at once; returns the replies of the next second.
-    pub fn send_all(&mut self, messages: &[(&str, &str, &str)]) -> Vec<Value> {
+    pub(crate) fn send_all(&mut self, messages: &[(&str, &str, &str)]) -> Vec<Value> {
         let (server, reply) = (self.any(), format!("reply.{}", self.now.nanos()));
         let inbox = self.subscribe(server, &reply);
         for (subject, lines, body) in messages {
@@ -108,13 +108,13 @@ impl TestCluster {
     }
 
     /// Sends one message; returns its reply.
-    pub fn send(&mut self, subject: &str, lines: &str, body: &str) -> Value {
+    pub(crate) fn send(&mut self, subject: &str, lines: &str, body: &str) -> Value {
         let response = self.send_all(&[(subject, lines, body)]).pop();
         response.unwrap_or_else(|| panic!("no answer on {subject}\n{}", self.log()))
     }
 
     /// Stores the numbers of a range as messages on `s.a`.
-    pub fn fill(&mut self, numbers: std::ops::Range<usize>) {
+    pub(crate) fn fill(&mut self, numbers: std::ops::Range<usize>) {
         self.leader_of("S");
         let bodies: Vec<String> = numbers.map(|n| n.to_string()).collect();
         let messages: Vec<_> = bodies.iter().map(|body| ("s.a", "", body.as_str())).collect();
@@ -128,13 +128,19 @@ impl TestCluster {
     }
 
     /// Sends a pull request to a consumer; returns the subscription for what comes.
-    pub fn pull(&mut self, consumer: &str, request: Value) -> usize {
+    pub(crate) fn pull(&mut self, consumer: &str, request: Value) -> usize {
         let (server, reply) = (self.servers() - 1, format!("pull.{}", self.now.nanos()));
         let server = if self.is_reachable(server) { server } else { self.any() };
         self.pull_at(server, consumer, &reply, request)
     }
 
-    pub fn pull_at(&mut self, server: usize, consumer: &str, reply: &str, request: Value) -> usize {
+    pub(crate) fn pull_at(
+        &mut self,
+        server: usize,
+        consumer: &str,
+        reply: &str,
+        request: Value,
+    ) -> usize {
         let inbox = self.subscribe(server, reply);
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.S.{consumer}");
         self.publish(server, &subject, reply, "", &request.to_string());
@@ -142,14 +148,14 @@ impl TestCluster {
     }
 
     /// Up to `batch` messages that a consumer delivers within half a second.
-    pub fn fetch(&mut self, consumer: &str, batch: usize) -> Vec<Incoming> {
+    pub(crate) fn fetch(&mut self, consumer: &str, batch: usize) -> Vec<Incoming> {
         let inbox = self.pull(consumer, json!({ "batch": batch, "expires": SECOND / 2 }));
         self.run_for(Duration::from_millis(600));
         self.take(inbox).into_iter().filter(|message| !message.reply.is_empty()).collect()
     }
 
     /// Fetches messages, and acknowledges each until that is confirmed. Returns their payloads.
-    pub fn consume(&mut self, consumer: &str, batch: usize) -> Vec<String> {
+    pub(crate) fn consume(&mut self, consumer: &str, batch: usize) -> Vec<String> {
         let messages = self.fetch(consumer, batch);
         for message in &messages {
             self.ask(self.any(), &text(&message.reply), "+ACK").expect("a confirmation");
@@ -158,7 +164,7 @@ impl TestCluster {
     }
 
     /// Waits until all replicas of a stream are equal; returns its payloads.
-    pub fn content(&mut self, stream: &str) -> Vec<String> {
+    pub(crate) fn content(&mut self, stream: &str) -> Vec<String> {
         self.seconds(1);
         for _ in 0..30 {
             if let Ok(content) = self.common_content(stream) {
@@ -170,14 +176,14 @@ impl TestCluster {
     }
 
     /// Kills all servers, with or without their power, and starts them again.
-    pub fn restart_all(&mut self, power: bool) {
+    pub(crate) fn restart_all(&mut self, power: bool) {
         (0..self.servers()).for_each(|server| self.kill(server, power));
         (0..self.servers()).for_each(|server| self.start(server));
         self.seconds(12);
     }
 
     /// The bytes of the logs of all groups but the meta group on a server.
-    pub fn log_bytes(&self, server: usize) -> u64 {
+    pub(crate) fn log_bytes(&self, server: usize) -> u64 {
         use jetstream::disk::Disk;
         let (disk, groups) = (self.disk(server), std::path::Path::new("/js/$SYS/_js_"));
         let names = |dir: &std::path::Path| {
@@ -194,6 +200,6 @@ impl TestCluster {
 }
 
 /// The numbers of a range as payloads.
-pub(super) fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
+pub(crate) fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|n| n.to_string()).collect()
 }

@@ -1,7 +1,7 @@
 //! Requests about streams and consumers in a cluster that has no faults.
 
 use super::operator::{assert_has, assert_refused, durable, ephemeral, payloads, peers_in};
-use super::script::{SECOND, error_code, numbers, text};
+use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
 use jetstream::disk::Disk;
 use serde_json::{Value, json};
@@ -48,95 +48,6 @@ fn streams_of_any_storage_and_size_are_created_read_and_deleted() {
         cluster.call_ok("STREAM.DELETE.S", Value::Null);
         assert_has!(cluster.call("INFO", Value::Null), { "streams": 0, "consumers": 0 });
     }
-}
-
-#[test]
-fn infos_name_the_raft_group_and_its_directory_names_the_asset() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.add_consumer(json!({}));
-    for (asset, labels) in [
-        ("S", json!({ "account": "A", "stream": "S", "type": "stream" })),
-        ("S.c", json!({ "account": "A", "stream": "S", "consumer": "c", "type": "consumer" })),
-    ] {
-        let group = cluster.info(asset)["cluster"]["raft_group"].clone();
-        let path =
-            Path::new("/js/$SYS/_js_").join(group.as_str().expect("a name")).join("meta.inf");
-        let file = cluster.disk(0).read(&path).expect("a file");
-        assert_eq!(serde_json::from_slice::<Value>(&file).expect("JSON")["metadata"], labels);
-    }
-}
-
-#[test]
-fn an_update_takes_effect_and_a_refused_one_changes_nothing() {
-    let mut cluster =
-        TestCluster::with_stream(json!({ "max_msgs": 2, "discard": "new", "placement": {} }));
-    cluster.add_stream(json!({ "name": "OTHER" }));
-    cluster.fill(0..2);
-    assert_refused(&cluster.send("s.a", "", "x"), 10077, "maximum messages");
-    let updated = cluster.update("S", json!({ "subjects": ["t"], "max_msgs": 3 }));
-    assert_has!(updated["config"], { "subjects": ["t"], "max_msgs": 3, "placement": null });
-    assert!(cluster.send_all(&[("s.a", "", "x")]).is_empty());
-    assert_has!(cluster.send("t", "", "2"), { "seq": 3 });
-
-    for (changes, code) in [
-        (json!({ "subjects": ["t..u"] }), 10052),
-        (json!({ "subjects": ["OTHER"] }), 10065),
-        (json!({ "subjects": [], "mirror": { "name": "OTHER" } }), 10055),
-    ] {
-        assert_refused(&cluster.try_update("S", changes), code, "");
-    }
-    assert_eq!(
-        cluster.call_at_once(&[("STREAM.UPDATE.S".to_owned(), json!({ "name": "T" }))]),
-        [10056]
-    );
-    assert_eq!(cluster.info("S")["config"], updated["config"]);
-    assert_eq!(cluster.content("S"), numbers(0..3));
-
-    let placed = cluster.update("S", json!({ "placement": { "cluster": "C" } }));
-    assert_has!(placed["config"], { "placement": { "cluster": "C" } });
-    assert_has!(cluster.update("S", json!({ "placement": {} }))["config"], { "placement": null });
-}
-
-#[test]
-fn the_meta_leader_refuses_invalid_configurations() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster
-        .add_stream(json!({ "name": "ONE", "sources": [{ "name": "DECOY" }, { "name": "TWO" }] }));
-    cluster.add_stream(json!({ "name": "DECOY", "sources": [{ "name": "MISSING" }] }));
-    cluster.add_stream(json!({ "name": "TWO", "sources": [{ "name": "T" }] }));
-    let own_api = json!({ "name": "S", "external": { "api": "$JS.API", "deliver": "here" } });
-    for (config, code, part) in [
-        (
-            json!({ "name": "T", "num_replicas": 3, "persist_mode": "async" }),
-            10052,
-            "on replicated streams",
-        ),
-        (
-            json!({ "name": "T", "allow_rollup_hdrs": true, "deny_purge": true }),
-            10052,
-            "purge permission",
-        ),
-        (json!({ "name": "T", "sources": [{ "name": "ONE" }] }), 10052, "detected cycle"),
-        (json!({ "name": "T", "mirror": own_api }), 10021, "must not overlap"),
-        (json!({ "name": "T", "sources": [own_api] }), 10021, "must not overlap"),
-        (json!({ "name": "usr/bin" }), 10128, ""),
-        (json!({ "name": "usr\\bin" }), 10128, ""),
-    ] {
-        assert_refused(&cluster.try_stream(config), code, part);
-    }
-    for (config, code) in [
-        (durable("a/b", json!({})), 10127),
-        (durable("a\\b", json!({})), 10127),
-        (durable("d", json!({ "deliver_subject": "d", "flow_control": true })), 10108),
-    ] {
-        assert_refused(&cluster.try_consumer("S", config), code, "");
-    }
-    cluster.add_consumer(json!({ "max_waiting": 10 }));
-    assert_refused(
-        &cluster.try_update("S.c", json!({ "max_waiting": 1 })),
-        10012,
-        "can not be updated",
-    );
 }
 
 #[test]
@@ -199,34 +110,6 @@ fn lists_have_the_state_that_each_leader_knows() {
 }
 
 #[test]
-fn account_info_is_answered_once_and_counts_the_requests_of_all_servers() {
-    let mut cluster = TestCluster::new(3);
-    for (name, replicas) in [("A", 1), ("B", 2), ("C", 3)] {
-        cluster.add_stream(json!({ "name": name, "num_replicas": replicas }));
-        assert_eq!(error_code(&cluster.try_consumer(name, ephemeral())), 0);
-        assert_refused(&cluster.info(&format!("{name}.missing")), 10014, "");
-    }
-    assert_refused(&cluster.info("MISSING"), 10059, "");
-    assert_eq!(cluster.call_at_once(&[("INFO".to_owned(), Value::Null)]), [0]);
-    let info = cluster.call("INFO", Value::Null);
-    assert_has!(info, { "streams": 3, "consumers": 3, "api": { "total": 11, "errors": 4 } });
-    assert_refused(&cluster.call_as_system("INFO", Value::Null), 10039, "");
-}
-
-#[test]
-fn all_who_create_the_same_consumer_at_once_succeed() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    let config = durable("c", json!({ "deliver_subject": "d", "deliver_group": "q" }));
-    let request =
-        ("CONSUMER.CREATE.S.c".to_owned(), json!({ "stream_name": "S", "config": config }));
-    for _ in 0..2 {
-        assert_eq!(cluster.call_at_once(&vec![request.clone(); 10]), [0; 10]);
-    }
-    assert_eq!(cluster.settled("S.c"), [0, 1, 2]);
-    assert_eq!(cluster.meta_shard(0).meta_report(cluster.now).expect("a report").ha_assets, 3);
-}
-
-#[test]
 fn a_consumer_may_have_fewer_replicas_than_its_stream_and_live_in_memory() {
     let mut cluster = TestCluster::with_stream(json!({}));
     assert_refused(
@@ -283,36 +166,13 @@ fn an_update_of_a_replicated_consumer_takes_effect_at_once() {
 }
 
 /// The kinds of the advisories that came, sorted: `STREAM.CREATED`.
-fn advisories(cluster: &mut TestCluster, inbox: usize) -> Vec<String> {
+pub(crate) fn advisories(cluster: &mut TestCluster, inbox: usize) -> Vec<String> {
     cluster.seconds(1);
     let kind = |subject: &str| subject.split('.').skip(3).take(2).collect::<Vec<_>>().join(".");
     let mut kinds: Vec<String> =
         cluster.take_routed(inbox).iter().map(|(subject, _)| kind(subject)).collect();
     kinds.sort();
     kinds
-}
-
-#[test]
-fn each_step_in_the_life_of_a_stream_has_one_advisory() {
-    for replicas in [1, 3] {
-        let mut cluster = TestCluster::new(3);
-        let inbox = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.*.S");
-        let created = &["STREAM.CREATED", "STREAM.LEADER_ELECTED"][..replicas.min(2)];
-        cluster.add_stream(json!({ "num_replicas": replicas }));
-        assert_eq!(advisories(&mut cluster, inbox), created);
-        cluster.update("S", json!({ "max_msgs": 1_000 }));
-        assert_eq!(advisories(&mut cluster, inbox), ["STREAM.UPDATED"]);
-        let (backup, chunks) = super::features::back_up(&mut cluster);
-        assert_eq!(
-            advisories(&mut cluster, inbox),
-            ["STREAM.SNAPSHOT_COMPLETE", "STREAM.SNAPSHOT_CREATE"]
-        );
-        cluster.call_ok("STREAM.DELETE.S", Value::Null);
-        assert_eq!(advisories(&mut cluster, inbox), ["STREAM.DELETED"]);
-        super::features::restore(&mut cluster, &backup["config"], &chunks);
-        let restored = [created, &["STREAM.RESTORE_COMPLETE", "STREAM.RESTORE_CREATE"]].concat();
-        assert_eq!(advisories(&mut cluster, inbox), restored);
-    }
 }
 
 #[test]
@@ -329,38 +189,6 @@ fn a_backup_is_restored_with_other_subjects_storage_or_replicas() {
         assert_has!(cluster.send("t", "", "10"), { "seq": 11 });
         assert_eq!(cluster.content("S"), numbers(0..11));
     }
-}
-
-/// Deletions and purges once had no audit advisory in a cluster.
-#[test]
-fn each_request_is_audited_and_restarts_repeat_no_advisory() {
-    let mut cluster = TestCluster::new(3);
-    let inbox = cluster.subscribe(0, "$JS.EVENT.ADVISORY.>");
-    let without_elections = |cluster: &mut TestCluster| {
-        let mut kinds = advisories(cluster, inbox);
-        kinds.retain(|kind| !kind.ends_with("LEADER_ELECTED"));
-        kinds
-    };
-    cluster.add_stream(json!({}));
-    cluster.add_stream(json!({ "name": "T", "num_replicas": 1 }));
-    cluster.add_consumer(json!({}));
-    cluster.add_consumer(durable("single", json!({ "num_replicas": 1 })));
-    let created = ["CONSUMER.CREATED", "CONSUMER.CREATED", "STREAM.CREATED", "STREAM.CREATED"];
-    assert_eq!(without_elections(&mut cluster), [["API"; 4], created].concat());
-    for server in [0, 1, 2, 0, 1, 2] {
-        cluster.kill(server, false);
-        cluster.start(server);
-        cluster.seconds(6);
-    }
-    assert_eq!(without_elections(&mut cluster), [""; 0]);
-    cluster.fill(0..1);
-    cluster.call_ok("STREAM.MSG.DELETE.S", json!({ "seq": 1 }));
-    cluster.call_ok("STREAM.PURGE.S", Value::Null);
-    assert_eq!(without_elections(&mut cluster), ["API"; 2]);
-    cluster.call_ok("CONSUMER.DELETE.S.single", Value::Null);
-    assert_eq!(without_elections(&mut cluster), ["API", "CONSUMER.DELETED"]);
-    cluster.call_ok("STREAM.DELETE.S", Value::Null);
-    assert_eq!(without_elections(&mut cluster), ["API", "CONSUMER.DELETED", "STREAM.DELETED"]);
 }
 
 #[test]

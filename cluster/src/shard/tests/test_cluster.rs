@@ -4,11 +4,11 @@
 mod probes;
 mod topology;
 
-pub(super) use topology::Profile;
+pub(crate) use topology::Profile;
 
 use super::transit::{Pending, Transit};
 use crate::shard::exchange::META_SHARD;
-use crate::shard::groups::LARGE_RECORD_BYTES;
+use crate::shard::groups::transport::LARGE_RECORD_BYTES;
 use crate::shard::{ServerShard, Settings, Shared};
 use bytes::Bytes;
 use jetstream::disk::{Disk, Journal, JournaledDisk, SimDisk};
@@ -32,7 +32,7 @@ const ACCOUNT: &str = "A";
 const OWN_PROTOCOLS: [&str; 4] = ["$JSC.KNOWS.", "$JSC.PULLS.", "$JSC.REPAIR.", "$JSC.STORED."];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum To {
+pub(crate) enum To {
     /// A shard, with its client and the purpose of the subscription.
     Engine(usize, ClientId, Target),
     Client(usize),
@@ -65,7 +65,7 @@ fn literal_length(subject: &str) -> usize {
 }
 
 #[derive(Clone)]
-pub(super) struct Sent {
+pub(crate) struct Sent {
     server: usize,
     /// The shard and its client; `None` for a client of the server.
     from: Option<(usize, ClientId)>,
@@ -284,7 +284,7 @@ impl Requester for Client {
     }
 }
 
-pub(super) struct TestCluster {
+pub(crate) struct TestCluster {
     /// The shards of each server; none while it does not run.
     members: Vec<Vec<ServerShard>>,
     /// The shards that have had input since their last pass, by server and number.
@@ -315,17 +315,17 @@ fn name(server: usize) -> String {
 
 impl TestCluster {
     /// So many servers, with their leader.
-    pub fn new(servers: usize) -> TestCluster {
+    pub(crate) fn new(servers: usize) -> TestCluster {
         TestCluster::with(servers, Settings::default(), 0)
     }
 
     /// The same with other timers and thresholds. `seed` decides what is left to chance.
-    pub fn with(servers: usize, settings: Settings, seed: u64) -> TestCluster {
+    pub(crate) fn with(servers: usize, settings: Settings, seed: u64) -> TestCluster {
         TestCluster::of(vec![Profile::default(); servers], settings, seed)
     }
 
     /// The same with one server for each profile.
-    pub fn of(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
+    pub(crate) fn of(profiles: Vec<Profile>, settings: Settings, seed: u64) -> TestCluster {
         let mut cluster = TestCluster::started(profiles, settings, seed);
         cluster.notify();
         cluster.wait_until("a meta leader", |cluster| cluster.meta_leader().is_some());
@@ -334,7 +334,7 @@ impl TestCluster {
     }
 
     /// One server that is in no cluster.
-    pub fn standalone() -> TestCluster {
+    pub(crate) fn standalone() -> TestCluster {
         let profile = Profile {
             shards: 1,
             configure: |settings| settings.clustered = None,
@@ -366,12 +366,12 @@ impl TestCluster {
         cluster
     }
 
-    pub fn start(&mut self, server: usize) {
+    pub(crate) fn start(&mut self, server: usize) {
         self.allowing_syncs(|cluster| cluster.boot(server));
     }
 
     /// Runs what the real server does outside a shard's steps, or when no client waits.
-    pub fn allowing_syncs(&mut self, run: impl FnOnce(&mut TestCluster)) {
+    pub(crate) fn allowing_syncs(&mut self, run: impl FnOnce(&mut TestCluster)) {
         let (syncs, is_healthy) = (self.syncs_in_steps, self.is_healthy.replace(false));
         run(self);
         self.syncs_in_steps = syncs;
@@ -402,7 +402,7 @@ impl TestCluster {
             keys,
             secrets: secrets.clone(),
         };
-        let Ok(lines) = crate::shard::recover_store(&logs) else { return self.kill(server, false) };
+        let Ok(lines) = crate::recover_store(&logs) else { return self.kill(server, false) };
         disk.journal().into_iter().for_each(Journal::open);
         let engines = Shard::shards(profile.shards, &settings, &disk, &secrets, seed);
         self.members[server] = engines.into_iter().map(ServerShard::alone).collect();
@@ -468,7 +468,7 @@ impl TestCluster {
     }
 
     /// Ends a server without a word. What it had not synced is there, unless the power went.
-    pub fn kill(&mut self, server: usize, power: bool) {
+    pub(crate) fn kill(&mut self, server: usize, power: bool) {
         self.is_healthy.set(false);
         self.members[server].clear();
         self.woken.retain(|(other, _)| *other != server);
@@ -481,7 +481,7 @@ impl TestCluster {
     }
 
     /// Shuts a server down gracefully.
-    pub fn stop(&mut self, server: usize) {
+    pub(crate) fn stop(&mut self, server: usize) {
         for pending in self.router.transit.take_all(server) {
             let (shard, work) = match pending {
                 Pending::Message(_) | Pending::Order(..) => continue,
@@ -503,40 +503,40 @@ impl TestCluster {
     }
 
     /// Ends a server, and gives it an empty disk.
-    pub fn wipe(&mut self, server: usize) {
+    pub(crate) fn wipe(&mut self, server: usize) {
         self.kill(server, false);
         self.disks[server] = SimDisk::new(self.starts);
     }
 
-    pub fn servers(&self) -> usize {
+    pub(crate) fn servers(&self) -> usize {
         self.members.len()
     }
 
-    pub fn runs(&self, server: usize) -> bool {
+    pub(crate) fn runs(&self, server: usize) -> bool {
         !self.members[server].is_empty()
     }
 
     /// Whether a server runs and is not cut off.
-    pub fn is_reachable(&self, server: usize) -> bool {
+    pub(crate) fn is_reachable(&self, server: usize) -> bool {
         self.runs(server) && !self.router.cut_off.contains(&server)
     }
 
     /// The shards of a server, the meta shard first; none if it does not run.
-    pub fn shards(&self, server: usize) -> &[ServerShard] {
+    pub(crate) fn shards(&self, server: usize) -> &[ServerShard] {
         &self.members[server]
     }
 
-    pub fn meta_shard(&self, server: usize) -> &ServerShard {
+    pub(crate) fn meta_shard(&self, server: usize) -> &ServerShard {
         self.members[server].get(META_SHARD).expect("it runs")
     }
 
     /// The number of the shard that would hold a stream.
-    pub fn holder(&self, server: usize, stream: &str) -> usize {
+    pub(crate) fn holder(&self, server: usize, stream: &str) -> usize {
         self.meta_shard(server).engine().shard().holder_of(ACCOUNT, stream)
     }
 
     /// The shard of the stream `S`. By default it is the only one with streams.
-    pub fn running(&self, server: usize) -> &ServerShard {
+    pub(crate) fn running(&self, server: usize) -> &ServerShard {
         &self.members[server][self.holder(server, "S")]
     }
 
@@ -566,7 +566,7 @@ impl TestCluster {
     }
 
     /// Calls all shards of a server, if it runs.
-    pub fn drive_all(
+    pub(crate) fn drive_all(
         &mut self,
         server: usize,
         mut call: impl FnMut(&mut ServerShard, Timestamp, &mut dyn Host),
@@ -577,7 +577,7 @@ impl TestCluster {
     }
 
     /// A server's disk after a checkpoint, so that the journal has no room to give back.
-    pub fn synced_disk(&self, server: usize) -> &SimDisk {
+    pub(crate) fn synced_disk(&self, server: usize) -> &SimDisk {
         let journal = self.shards(server).first().and_then(|it| it.engine().disk().journal());
         let synced = journal.map_or(Ok(()), Journal::checkpoint);
         assert!(synced.is_ok() || self.disks[server].is_crashed(), "{synced:?}");
@@ -585,28 +585,28 @@ impl TestCluster {
     }
 
     /// Replays and removes the journal of a server that does not run, as `--recover` does.
-    pub fn replay_journal(&self, server: usize) {
+    pub(crate) fn replay_journal(&self, server: usize) {
         let disk = JournaledDisk::new(Arc::new(self.disk(server).clone()), "/js".into());
         let replayed = disk.journal().expect("it has one").recover(|| Ok(()));
         assert!(!replayed.expect("the disk works").is_damaged);
     }
 
-    pub fn disk(&self, server: usize) -> &SimDisk {
+    pub(crate) fn disk(&self, server: usize) -> &SimDisk {
         self.is_healthy.set(false);
         &self.disks[server]
     }
 
-    pub fn transit(&mut self) -> &mut Transit<(To, Sent)> {
+    pub(crate) fn transit(&mut self) -> &mut Transit<(To, Sent)> {
         &mut self.router.transit
     }
 
     /// Adds a line to the log.
-    pub fn record(&mut self, text: &str) {
+    pub(crate) fn record(&mut self, text: &str) {
         self.router.log.push(format!("== {} {text}", self.now));
     }
 
     /// The payloads of a stream by sequence, if all its replicas hold the same messages and wait for nothing.
-    pub fn common_content(&mut self, stream: &str) -> Result<BTreeMap<u64, String>, String> {
+    pub(crate) fn common_content(&mut self, stream: &str) -> Result<BTreeMap<u64, String>, String> {
         let mut replicas = Vec::new();
         for (server, shards) in self.members.iter_mut().enumerate() {
             let Some(member) =
@@ -662,7 +662,7 @@ impl TestCluster {
     }
 
     /// Nobody reaches the server, and it reaches nobody.
-    pub fn cut_off(&mut self, server: usize, is_cut_off: bool) {
+    pub(crate) fn cut_off(&mut self, server: usize, is_cut_off: bool) {
         self.router.cut_off.retain(|other| *other != server);
         if is_cut_off {
             self.router.cut_off.push(server);
@@ -670,14 +670,14 @@ impl TestCluster {
     }
 
     /// As [`TestCluster::running`].
-    pub fn member(&mut self, server: usize) -> &mut ServerShard {
+    pub(crate) fn member(&mut self, server: usize) -> &mut ServerShard {
         let shard = self.holder(server, "S");
         self.woken.insert((server, shard));
         &mut self.members[server][shard]
     }
 
     /// Whether the server delivers for a consumer.
-    pub fn leads_consumer(&self, server: usize) -> bool {
+    pub(crate) fn leads_consumer(&self, server: usize) -> bool {
         let mut shards = self.members[server].iter().flat_map(|member| &member.cluster);
         shards.any(|it| {
             let replicas = it.state.assets.replicas();
@@ -689,7 +689,7 @@ impl TestCluster {
         })
     }
 
-    pub fn meta_leader(&self) -> Option<usize> {
+    pub(crate) fn meta_leader(&self) -> Option<usize> {
         let leads = |shards: &[ServerShard]| {
             shards
                 .first()
@@ -725,27 +725,27 @@ impl TestCluster {
     }
 
     /// How many large RAFT messages steps have sent without a job.
-    pub fn large_copies(&self) -> usize {
+    pub(crate) fn large_copies(&self) -> usize {
         self.router.large_copies
     }
 
     /// How many large RAFT messages were sent after a job had encoded them.
-    pub fn large_shares(&self) -> usize {
+    pub(crate) fn large_shares(&self) -> usize {
         self.router.large_shares
     }
 
     /// From now on every turn is over at once.
-    pub fn shorten_turns(&mut self) {
+    pub(crate) fn shorten_turns(&mut self) {
         self.router.has_short_turns = true;
     }
 
     /// Like [`TestCluster::settle`], but stops between two rounds of passes once `is_so`.
-    pub fn settle_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
+    pub(crate) fn settle_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
         while !is_so(self) && self.run_round() {}
     }
 
     /// Like [`TestCluster::settle_until`], but lets time go on, for a minute at most.
-    pub fn run_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
+    pub(crate) fn run_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
         for _ in 0..60_000 {
             self.settle_until(&is_so);
             if is_so(self) {
@@ -758,7 +758,7 @@ impl TestCluster {
     }
 
     /// Delivers what was sent, and gives each shard a pass. Returns whether there was anything to do.
-    pub fn run_round(&mut self) -> bool {
+    pub(crate) fn run_round(&mut self) -> bool {
         let mut is_busy = self.deliver_queued();
         while let Some((server, pending)) = self.router.transit.take_due(self.now) {
             is_busy = true;
@@ -776,7 +776,7 @@ impl TestCluster {
     }
 
     /// Delivers what was sent. Returns whether there was anything.
-    pub fn deliver_queued(&mut self) -> bool {
+    pub(crate) fn deliver_queued(&mut self) -> bool {
         let has_any = !self.router.queue.is_empty();
         while let Some(sent) = self.router.queue.pop_front() {
             for (server, to) in self.router.receivers(&sent) {
@@ -898,7 +898,7 @@ impl TestCluster {
     }
 
     /// Lets time go on.
-    pub fn run_for(&mut self, time: Duration) {
+    pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         self.settle();
         while self.now < end {
@@ -913,7 +913,7 @@ impl TestCluster {
         }
     }
 
-    pub fn wait_until(&mut self, what: &str, is_so: impl Fn(&TestCluster) -> bool) {
+    pub(crate) fn wait_until(&mut self, what: &str, is_so: impl Fn(&TestCluster) -> bool) {
         for _ in 0..6_000 {
             if is_so(self) {
                 return;
@@ -926,7 +926,7 @@ impl TestCluster {
     }
 
     /// A subscription of a client of that server.
-    pub fn subscribe(&mut self, server: usize, subject: &str) -> usize {
+    pub(crate) fn subscribe(&mut self, server: usize, subject: &str) -> usize {
         self.clients += 1;
         self.router.subscriptions.push(Subscription {
             server,
@@ -940,16 +940,23 @@ impl TestCluster {
     }
 
     /// What came for it.
-    pub fn take(&mut self, client: usize) -> Vec<Incoming> {
+    pub(crate) fn take(&mut self, client: usize) -> Vec<Incoming> {
         self.take_routed(client).into_iter().map(|(_, message)| message).collect()
     }
 
     /// The same with the subjects that the messages were sent to.
-    pub fn take_routed(&mut self, client: usize) -> Vec<(String, Incoming)> {
+    pub(crate) fn take_routed(&mut self, client: usize) -> Vec<(String, Incoming)> {
         self.router.arrived.remove(&client).unwrap_or_default().into()
     }
 
-    pub fn publish(&mut self, server: usize, subject: &str, reply: &str, header: &str, body: &str) {
+    pub(crate) fn publish(
+        &mut self,
+        server: usize,
+        subject: &str,
+        reply: &str,
+        header: &str,
+        body: &str,
+    ) {
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         self.router.queue.push_back(Sent {
             server,
@@ -966,13 +973,19 @@ impl TestCluster {
     }
 
     /// Publishes a payload that is no text.
-    pub fn publish_bytes(&mut self, server: usize, subject: &str, reply: &str, payload: Bytes) {
+    pub(crate) fn publish_bytes(
+        &mut self,
+        server: usize,
+        subject: &str,
+        reply: &str,
+        payload: Bytes,
+    ) {
         self.publish(server, subject, reply, "", "");
         self.router.queue.back_mut().expect("the message").message.payload = payload;
     }
 
     /// The reply to a request of a client of that server, if one comes within five seconds.
-    pub fn ask(&mut self, server: usize, subject: &str, body: &str) -> Option<Value> {
+    pub(crate) fn ask(&mut self, server: usize, subject: &str, body: &str) -> Option<Value> {
         let inbox = format!("_INBOX.{}", self.clients + 1);
         let client = self.subscribe(server, &inbox);
         self.publish(server, subject, &inbox, "", body);
@@ -986,14 +999,14 @@ impl TestCluster {
     }
 
     /// The reply to a request to the API, which is no error.
-    pub fn api(&mut self, server: usize, subject: &str, body: &str) -> Value {
+    pub(crate) fn api(&mut self, server: usize, subject: &str, body: &str) -> Value {
         let response = self.ask(server, &format!("$JS.API.{subject}"), body);
         let response = response.unwrap_or_else(|| panic!("no answer to {subject}\n{}", self.log()));
         assert!(response.get("error").is_none(), "{subject}: {response}\n{}", self.log());
         response
     }
 
-    pub fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         self.router.log.join("\n")
     }
 }

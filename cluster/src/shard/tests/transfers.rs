@@ -168,19 +168,6 @@ fn a_restored_stream_resumes_its_sources_exactly() {
     assert_eq!(cluster.content("S"), ["0", "B"]);
 }
 
-/// A member with a damaged log waits for an answer from all peers, which Go servers do not give.
-#[test]
-fn a_restored_stream_needs_only_a_majority_for_its_first_leader() {
-    let mut cluster = TestCluster::with_stream(json!({}));
-    cluster.fill(0..1);
-    let (backup, chunks) = back_up(&mut cluster);
-    cluster.api(0, "STREAM.DELETE.S", "");
-    cluster.take_down(2);
-    restore(&mut cluster, &backup["config"], &chunks);
-    cluster.seconds(2);
-    assert_eq!(cluster.send("s.a", "", "1")["seq"], 2);
-}
-
 #[test]
 fn a_copy_resumes_within_five_seconds_of_its_origin_being_reachable() {
     for (config, outage) in stream_replicas().into_iter().zip([1, 65]) {
@@ -227,37 +214,6 @@ fn a_backup_has_the_consumers_of_other_servers_or_fails() {
             assert_eq!(cluster.consume(&format!("c{n}"), 10), numbers(n + 1..10));
         }
         assert_refused(&refused, 10064, "consumer \"c");
-    }
-}
-
-/// The state was saved before the last step, and later acknowledgements were only in the log.
-#[test]
-fn a_crash_while_a_consumer_scales_down_undoes_no_acknowledgement() {
-    for (power, rounds) in [(false, 0), (true, 0), (true, 1), (true, 2), (true, 3), (true, 4)] {
-        let mut cluster = TestCluster::with_stream(json!({}));
-        cluster.add_consumer(json!({ "ack_wait": 5 * SECOND }));
-        cluster.fill(0..12);
-        let host = cluster.leading("S.c");
-        cluster.make_meta_leader((host + 1) % 3);
-        let group = |cluster: &TestCluster| {
-            cluster.assignments().consumer("A", "S", "c").expect("a consumer").group.clone()
-        };
-        cluster.transit().delay = Duration::from_millis(5);
-        cluster.update("S.c", json!({ "num_replicas": 1 }));
-        cluster.run_until(|cluster| group(cluster).peers.len() == 1);
-        cluster.mute(&["ASSIGNMENT.RECONCILE"]);
-        cluster.transit().delay = Duration::ZERO;
-        cluster.seconds(1);
-        assert!(group(&cluster).desired.is_some());
-        assert_eq!(cluster.consume("c", 10), numbers(0..10));
-        cluster.mute(&[]);
-        cluster.run_until(|cluster| group(cluster).desired.is_none());
-        (0..rounds).for_each(|_| _ = cluster.run_round());
-        cluster.kill(host, power);
-        cluster.start(host);
-        cluster.seconds(12);
-        assert_eq!(cluster.consume("c", 12), numbers(10..12), "{power} {rounds}");
-        assert!(cluster.group_id(host, "S.c").is_none());
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 const CONNECTIONS: usize = 3;
 
 /// What ends at a later time.
-pub(super) enum Pending<M> {
+pub(crate) enum Pending<M> {
     Message(M),
     /// A shard's job that no thread has begun.
     Job(usize, Work),
@@ -21,7 +21,7 @@ pub(super) enum Pending<M> {
     Order(usize, ShardCommand),
 }
 
-pub(super) struct Transit<M> {
+pub(crate) struct Transit<M> {
     pub random: Random,
     /// The longest time that a message takes.
     pub delay: Duration,
@@ -61,7 +61,7 @@ impl<M> Transit<M> {
     }
 
     /// Takes a message from one server to another. Returns it if it arrives at once.
-    pub fn send(
+    pub(crate) fn send(
         &mut self,
         (from, to): (usize, usize),
         kind: usize,
@@ -82,7 +82,7 @@ impl<M> Transit<M> {
     }
 
     /// Takes an order for a shard. Returns it if messages take no time; otherwise the shard is slow to read it.
-    pub fn command(
+    pub(crate) fn command(
         &mut self,
         server: usize,
         shard: usize,
@@ -101,23 +101,28 @@ impl<M> Transit<M> {
     }
 
     /// Takes a job or its end. Returns it if the server's jobs take no time.
-    pub fn defer(&mut self, server: usize, job: Pending<M>, now: Timestamp) -> Option<Pending<M>> {
+    pub(crate) fn defer(
+        &mut self,
+        server: usize,
+        job: Pending<M>,
+        now: Timestamp,
+    ) -> Option<Pending<M>> {
         let Some(longest) = self.job_time.get(&server) else { return Some(job) };
         let at = now.saturating_add(self.random.duration(*longest / 2));
         self.add(at, server, job);
         None
     }
 
-    pub fn next_deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         self.pending.keys().next().map(|(at, _)| *at)
     }
 
-    pub fn take_due(&mut self, now: Timestamp) -> Option<(usize, Pending<M>)> {
+    pub(crate) fn take_due(&mut self, now: Timestamp) -> Option<(usize, Pending<M>)> {
         Some(self.pending.first_entry().filter(|first| first.key().0 <= now)?.remove())
     }
 
     /// Takes everything that is under way to a server, or in it.
-    pub fn take_all(&mut self, server: usize) -> Vec<Pending<M>> {
+    pub(crate) fn take_all(&mut self, server: usize) -> Vec<Pending<M>> {
         let all = std::mem::take(&mut self.pending).into_iter();
         let (own, others): (BTreeMap<_, _>, _) = all.partition(|(_, (to, _))| *to == server);
         self.pending = others;

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Publishes messages without waiting for each; the payload is the number, from which `subject` makes a subject.
-fn flood(cluster: &mut TestCluster, count: usize, subject: impl Fn(usize) -> String) {
+pub(crate) fn flood(cluster: &mut TestCluster, count: usize, subject: impl Fn(usize) -> String) {
     let leader = cluster.leading("S");
     (0..count).for_each(|n| cluster.publish(leader, &subject(n), "", "", &n.to_string()));
     cluster.seconds(1);
@@ -104,35 +104,6 @@ fn a_replica_catches_up_from_the_log_of_the_only_other_server_and_can_lead() {
 }
 
 #[test]
-fn more_streams_than_may_catch_up_at_once_refill_a_server_that_is_restarted_meanwhile() {
-    let mut cluster = TestCluster::new(3);
-    let names: Vec<String> = (0..40).map(|n| format!("T{n}")).collect();
-    for name in &names {
-        cluster.add_stream(json!({ "name": name, "num_replicas": 1 }));
-        (0..5).for_each(|n| cluster.publish(0, name, "", "", &n.to_string()));
-        cluster.update(name, json!({ "num_replicas": 3 }));
-    }
-    cluster.converge();
-    cluster.mute(&["$JSC.SYNC."]);
-    for _ in 0..2 {
-        cluster.wipe(1);
-        cluster.start(1);
-        cluster.seconds(8);
-        assert_eq!(cluster.cluster_of(1).work.open_catch_ups(), 32);
-    }
-    cluster.mute(&[]);
-    cluster.converge();
-    for name in &names {
-        let id = cluster.running(1).engine().hosted("A", name).expect("a replica");
-        let stored = cluster.running(1).engine().stream(id).expect("a stream").last_sequence();
-        assert_eq!(stored.get(), 5, "{name} is healthy without its messages");
-    }
-    for name in &names {
-        assert_eq!(cluster.content(name), numbers(0..5));
-    }
-}
-
-#[test]
 fn snapshots_bound_the_logs_of_a_busy_stream_and_consumer() {
     for storage in ["file", "memory"] {
         let compaction =
@@ -211,19 +182,6 @@ fn every_replica_answers_direct_gets_after_a_scale_up() {
         assert_eq!(cluster.ask(server, "$JS.API.DIRECT.GET.S.s.99", ""), Some(json!(99)));
         cluster.cut_off(server, false);
     }
-}
-
-#[test]
-fn a_restart_of_all_servers_reports_no_lost_quorum_and_no_long_silence() {
-    let mut cluster = TestCluster::new(3);
-    let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.QUORUM_LOST.*");
-    let created = cluster.try_stream(json!({ "name": "S", "num_replicas": 3 }));
-    cluster.restart_all(false);
-    for info in [created, cluster.info_of("S")] {
-        let silences = figures(&info["cluster"], "replicas/0/active replicas/1/active");
-        assert!(silences.iter().all(|nanos| *nanos < 2_000_000_000), "{silences:?}");
-    }
-    assert!(cluster.take(advisories).is_empty());
 }
 
 #[test]
@@ -380,44 +338,6 @@ fn a_stream_collects_many_sources_and_mirrors_follow_across_clusters() {
             (120 * (round + 1), 120 * (round + 1))
         );
         assert_eq!(servers.content("M"), content);
-    }
-}
-
-#[test]
-fn a_restored_stream_has_the_state_of_its_backup_and_its_servers_are_healthy() {
-    for (storage, retention) in [("file", "workqueue"), ("memory", "interest"), ("file", "limits")]
-    {
-        let mut cluster =
-            TestCluster::with_stream(json!({ "storage": storage, "retention": retention }));
-        (0..3).for_each(|n| {
-            cluster.add_durable(&format!("c{n}"), json!({ "filter_subject": format!("s.{n}") }))
-        });
-        flood(&mut cluster, 30, |n| format!("s.{}", n % 3));
-        (0..3).for_each(|n| {
-            assert_eq!(cluster.consume(&format!("c{n}"), 2 * n + 1).len(), 2 * n + 1)
-        });
-        cluster.content("S");
-        let facts = |cluster: &mut TestCluster| {
-            let info = cluster.info_of("S");
-            let state = figures(
-                &info["state"],
-                "messages bytes first_seq last_seq num_subjects num_deleted consumer_count",
-            );
-            (
-                info["config"].clone(),
-                state,
-                ["S.c0", "S.c1", "S.c2"].map(|name| cluster.progress(name)),
-                cluster.content("S"),
-            )
-        };
-        let (before, (backup, chunks)) = (facts(&mut cluster), back_up(&mut cluster));
-        cluster.api(0, "STREAM.DELETE.S", "");
-        assert_eq!(error_code(&restore(&mut cluster, &backup["config"], &chunks)), 0);
-        cluster.converge();
-        assert_eq!(facts(&mut cluster), before, "{retention}");
-        cluster.step_down("S");
-        cluster.converge();
-        assert_eq!(facts(&mut cluster), before, "{retention}");
     }
 }
 

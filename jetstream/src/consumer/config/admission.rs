@@ -17,7 +17,7 @@ const MAX_INTERNAL: usize = 1_000;
 ///
 /// # Errors
 /// `10026` when there are too many.
-pub fn check_internal<'a>(
+pub(crate) fn check_internal<'a>(
     config: &ConsumerConfig,
     limits: &ConsumerLimits,
     others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)>,
@@ -36,7 +36,7 @@ pub fn check_internal<'a>(
 /// # Errors
 /// `10026` when there are too many; on work queues `10098`, `10101`, `10099` and `10100`; `10102`
 /// for a name that is too long.
-pub fn check_new<'a>(
+pub(crate) fn check_new<'a>(
     config: &ConsumerConfig,
     stream: &StreamConfig,
     limits: &ConsumerLimits,
@@ -83,7 +83,7 @@ pub fn check_new<'a>(
 ///
 /// # Errors
 /// `10100`.
-pub fn check_partition<'a>(
+pub(crate) fn check_partition<'a>(
     config: &ConsumerConfig,
     others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
 ) -> Result<(), ApiError> {
@@ -106,7 +106,7 @@ pub fn check_partition<'a>(
 }
 
 /// A name for a consumer that was given none; `random` is different each time.
-pub fn generated_name(random: u64) -> String {
+pub(crate) fn generated_name(random: u64) -> String {
     let mut name = String::with_capacity(GENERATED_NAME_LEN);
     Random::new(random).append_name(GENERATED_NAME_LEN, &mut name);
     name

@@ -3,11 +3,11 @@
 //! A request goes through [`request::check`], [`defaults::apply`] and [`validate::check`]; then
 //! [`admission::check_new`] or, when a consumer of that name exists, [`update::check`].
 
-pub mod admission;
+pub(crate) mod admission;
 pub mod defaults;
 pub mod extensions;
-pub mod request;
-pub mod update;
+pub(crate) mod request;
+pub(crate) mod update;
 pub mod validate;
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ enum Form {
 /// # Errors
 /// The first rule that is broken, from the number of tokens to replicas; `None`
 /// for a subject that is not one of these at all, which gets no reply.
-pub fn check(
+pub(crate) fn check(
     subject: &str,
     stream_name: &str,
     config: &mut ConsumerConfig,
@@ -91,7 +91,11 @@ fn check_parts(
 /// Turns the request of a source or mirror into what its origin creates.
 ///
 /// `random_name` distinguishes consumers that are requested again under the same name.
-pub fn prepare_sourcing(config: &mut ConsumerConfig, stream: &StreamConfig, random_name: &str) {
+pub(crate) fn prepare_sourcing(
+    config: &mut ConsumerConfig,
+    stream: &StreamConfig,
+    random_name: &str,
+) {
     if !config.direct || !config.sourcing || config.name.is_empty() {
         return;
     }
@@ -109,7 +113,7 @@ pub fn prepare_sourcing(config: &mut ConsumerConfig, stream: &StreamConfig, rand
 
 /// Keeps what a request cannot change of the consumer it names: how long it is paused, and where a
 /// durable source started.
-pub fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) {
+pub(crate) fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) {
     config.pause_until = current.pause_until;
     if config.sourcing && config.is_durable() {
         config.deliver_policy = current.deliver_policy;

@@ -7,7 +7,7 @@ use crate::config::ConsumerConfig;
 /// Whether a requested configuration, with its defaults, is the stored one.
 ///
 /// Version metadata is not compared; the request inherits it from the stored configuration.
-pub fn is_same(requested: &mut ConsumerConfig, stored: &ConsumerConfig) -> bool {
+pub(crate) fn is_same(requested: &mut ConsumerConfig, stored: &ConsumerConfig) -> bool {
     level::copy_required(&stored.metadata, &mut requested.metadata);
     requested == stored
 }
@@ -17,7 +17,7 @@ pub fn is_same(requested: &mut ConsumerConfig, stored: &ConsumerConfig) -> bool 
 /// # Errors
 /// `10012` with the name of what cannot change, `10013` for a deliver subject that is in use,
 /// `10116` for more backoff values than deliveries.
-pub fn check(
+pub(crate) fn check(
     current: &ConsumerConfig,
     requested: &ConsumerConfig,
     is_bound: bool,

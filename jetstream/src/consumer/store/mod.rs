@@ -12,8 +12,8 @@
 
 pub mod codec;
 pub mod files;
-pub mod paged_map;
-pub mod pending_map;
+pub(crate) mod paged_map;
+pub(crate) mod pending_map;
 pub mod state;
 
 use crate::config::ConsumerConfig;

@@ -9,10 +9,10 @@ use std::ops::RangeBounds;
 
 /// The delivery time of a message that order per key holds back: the epoch, which survives the rounding to seconds in
 /// files. It is never shifted.
-pub const NEVER_DELIVERED: Timestamp = Timestamp::from_nanos(0);
+pub(crate) const NEVER_DELIVERED: Timestamp = Timestamp::from_nanos(0);
 
 /// A delivery time, `nanos` later.
-pub fn moved(time: Timestamp, nanos: i64) -> Timestamp {
+pub(crate) fn moved(time: Timestamp, nanos: i64) -> Timestamp {
     match time.nanos().saturating_add(nanos) {
         _ if time == NEVER_DELIVERED => time,
         0 => Timestamp::from_nanos(1),

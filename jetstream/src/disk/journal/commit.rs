@@ -35,7 +35,10 @@ impl<'a> Commit<'a> {
     }
 
     /// Keeps the records that `add` adds, unless it fails.
-    pub fn all_or_none<T>(&mut self, add: impl FnOnce(&mut Self) -> io::Result<T>) -> Option<T> {
+    pub(crate) fn all_or_none<T>(
+        &mut self,
+        add: impl FnOnce(&mut Self) -> io::Result<T>,
+    ) -> Option<T> {
         let len = self.records.len();
         add(self).inspect_err(|_| self.records.truncate(len)).ok()
     }
@@ -49,7 +52,7 @@ impl<'a> Commit<'a> {
     }
 
     /// Adds bytes that were written to a file. All before them must be durable.
-    pub fn add_written(
+    pub(crate) fn add_written(
         &mut self,
         path: &Path,
         file: Option<&dyn DiskFile>,
@@ -64,7 +67,7 @@ impl<'a> Commit<'a> {
     }
 
     /// Adds a new file as it is now.
-    pub fn add_new_file(&mut self, path: &Path) -> io::Result<()> {
+    pub(crate) fn add_new_file(&mut self, path: &Path) -> io::Result<()> {
         let data = self.read(path)?;
         self.add(Kind::Create, path, 0, &data)
     }
@@ -76,7 +79,7 @@ impl<'a> Commit<'a> {
 
     /// Adds a new directory with its files, and one level of directories. Deeper ones belong to
     /// others, who may have synced files there that the journal does not know.
-    pub fn add_new_dir(&mut self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn add_new_dir(&mut self, dir: &Path) -> io::Result<()> {
         self.add(Kind::Dir, dir, 0, &[])?;
         self.journal.live().set_root(dir);
         self.add_entries(dir, 1)
@@ -97,7 +100,7 @@ impl<'a> Commit<'a> {
     }
 
     /// Adds the new content of a file, and stages it for [`Commit::rename_staged`].
-    pub fn add_replacement(&mut self, path: &Path, content: &[u8]) -> io::Result<()> {
+    pub(crate) fn add_replacement(&mut self, path: &Path, content: &[u8]) -> io::Result<()> {
         if content.len() as u64 > MAX_JOB_BYTES {
             return Err(unfit());
         }
@@ -107,7 +110,7 @@ impl<'a> Commit<'a> {
     }
 
     /// The same for content that is staged already.
-    pub fn add_staged(&mut self, path: &Path) -> io::Result<()> {
+    pub(crate) fn add_staged(&mut self, path: &Path) -> io::Result<()> {
         let content = self.read(&staging_path(path))?;
         self.add_whole(path, &content)
     }
@@ -118,12 +121,12 @@ impl<'a> Commit<'a> {
     }
 
     /// Makes the records durable. Returns false if they may not be.
-    pub fn sync(&mut self) -> bool {
+    pub(crate) fn sync(&mut self) -> bool {
         self.records.is_empty() || self.journal.write(&self.records)
     }
 
     /// Puts staged content in place, after [`Commit::sync`].
-    pub fn rename_staged(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn rename_staged(&self, path: &Path) -> io::Result<()> {
         self.journal.disk.rename(&staging_path(path), path)
     }
 }

@@ -66,13 +66,13 @@ fn below<'a, T>(
 }
 
 impl LivePaths {
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.paths.len() + self.removed.len()
     }
 
     /// Registers a record that ends at `len`, and returns its epoch. `None` if the path may still
     /// be a predecessor's after a crash, so that replay would mix the two.
-    pub fn add(&mut self, path: &Path, kind: Kind, len: u64) -> Option<u64> {
+    pub(super) fn add(&mut self, path: &Path, kind: Kind, len: u64) -> Option<u64> {
         if self.removed_above(path).next().is_some() {
             return None;
         }
@@ -90,17 +90,17 @@ impl LivePaths {
     }
 
     /// Marks a directory that was just added as the outermost of its creation.
-    pub fn set_root(&mut self, dir: &Path) {
+    pub(super) fn set_root(&mut self, dir: &Path) {
         self.paths.get_mut(dir).into_iter().for_each(|live| live.is_root = true);
     }
 
     /// Whether anything at or below `path` is live.
-    pub fn covers(&self, path: &Path) -> bool {
+    pub(super) fn covers(&self, path: &Path) -> bool {
         below(&self.paths, path).next().is_some()
     }
 
     /// Whether replay would overwrite a change of the file from `offset` on.
-    pub fn has_bytes_from(&self, path: &Path, offset: u64) -> bool {
+    pub(super) fn has_bytes_from(&self, path: &Path, offset: u64) -> bool {
         self.paths.get(path).is_some_and(|live| offset < live.len || live.is_replaced)
     }
 
@@ -108,17 +108,17 @@ impl LivePaths {
         self.paths.get(path)?.created
     }
 
-    pub fn is_young(&self, path: &Path) -> bool {
+    pub(super) fn is_young(&self, path: &Path) -> bool {
         self.created(path).is_some()
     }
 
     /// Whether replay would bring a file back on its own, and not only with its whole directory.
-    pub fn is_younger_than_its_dir(&self, path: &Path) -> bool {
+    pub(super) fn is_younger_than_its_dir(&self, path: &Path) -> bool {
         self.is_young(path) && self.created(path) != path.parent().and_then(|dir| self.created(dir))
     }
 
     /// The young directories at and above `path` that were each created as a whole.
-    pub fn young_roots<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
+    pub(super) fn young_roots<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
         let is_young_root = |live: &Live| live.is_root && live.created.is_some();
         path.ancestors().filter(move |above| self.paths.get(*above).is_some_and(is_young_root))
     }
@@ -126,7 +126,7 @@ impl LivePaths {
     /// Adds a young root with all that belongs to it, and returns those paths. Replay recreates it from its
     /// records alone, so no part can be forgotten before the whole. Other creations in it, such as a
     /// stream's consumers, stand on their own.
-    pub fn add_creation(&self, root: &Path, unsynced: &mut Unsynced) -> Vec<PathBuf> {
+    pub(super) fn add_creation(&self, root: &Path, unsynced: &mut Unsynced) -> Vec<PathBuf> {
         let (mut paths, mut nested) = (Vec::new(), None);
         for (path, live) in below(&self.paths, root) {
             if nested.is_some_and(|nested| path.starts_with(nested)) {
@@ -142,24 +142,24 @@ impl LivePaths {
     }
 
     /// Records a removal that is not durable yet.
-    pub fn add_removal(&mut self, path: &Path) {
+    pub(super) fn add_removal(&mut self, path: &Path) {
         self.removals += 1;
         self.removed.insert(path.to_owned(), self.removals);
     }
 
     /// The paths at and above `path` whose removal is not durable yet.
-    pub fn removed_above<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
+    pub(super) fn removed_above<'a>(&self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
         let depth = if self.removed.is_empty() { 0 } else { usize::MAX };
         path.ancestors().take(depth).filter(|above| self.removed.contains_key(*above))
     }
 
     /// The removals at and below `path`.
-    pub fn removals_below(&self, path: &Path) -> Removals {
+    pub(super) fn removals_below(&self, path: &Path) -> Removals {
         below(&self.removed, path).map(|(path, number)| (path.clone(), *number)).collect()
     }
 
     /// Records that these removals are durable.
-    pub fn end_removals(&mut self, removals: Removals) {
+    pub(super) fn end_removals(&mut self, removals: Removals) {
         for (path, number) in removals {
             if self.removed.get(&path) == Some(&number) {
                 self.removed.remove(&path);
@@ -168,24 +168,24 @@ impl LivePaths {
     }
 
     /// Ends the epoch, and returns it.
-    pub fn end_epoch(&mut self) -> u64 {
+    pub(super) fn end_epoch(&mut self) -> u64 {
         self.epoch += 1;
         self.epoch - 1
     }
 
     /// Adds what is durable only through the records at and below `path`.
-    pub fn add_unsynced(&self, path: &Path, unsynced: &mut Unsynced) {
+    pub(super) fn add_unsynced(&self, path: &Path, unsynced: &mut Unsynced) {
         below(&self.paths, path).for_each(|(path, live)| unsynced.add(path, live));
     }
 
     /// Records that the records at and below `path` are gone, up to and including `epoch`.
-    pub fn forget(&mut self, path: &Path, epoch: u64) {
+    pub(super) fn forget(&mut self, path: &Path, epoch: u64) {
         let affected: Vec<PathBuf> = below(&self.paths, path).map(|(it, _)| it.clone()).collect();
         affected.iter().for_each(|path| self.forget_one(path, epoch));
     }
 
     /// The same for `path` alone.
-    pub fn forget_one(&mut self, path: &Path, epoch: u64) {
+    pub(super) fn forget_one(&mut self, path: &Path, epoch: u64) {
         if let Some(live) = self.paths.get_mut(path).filter(|live| live.epoch > epoch) {
             live.created.take_if(|created| *created <= epoch);
         } else {

@@ -22,7 +22,7 @@ pub(super) struct Segment {
 
 impl Segment {
     /// `file` is empty, and its name is durable.
-    pub fn new(number: u64, file: Box<dyn DiskFile>) -> Segment {
+    pub(super) fn new(number: u64, file: Box<dyn DiskFile>) -> Segment {
         Segment { number, file, len: 0, file_len: 0 }
     }
 
@@ -70,18 +70,18 @@ impl Writer {
     }
 
     /// Goes on in another segment, or in none. No [`Writer::commit`] may be under way.
-    pub fn switch_to(&self, segment: Option<Segment>) {
+    pub(super) fn switch_to(&self, segment: Option<Segment>) {
         *self.lock() = State { segment, ..State::default() };
     }
 
     /// The bytes in the segment; `None` if there is none that can be written.
-    pub fn len(&self) -> Option<u64> {
+    pub(super) fn len(&self) -> Option<u64> {
         let state = self.lock();
         (state.is_writing || state.segment.is_some()).then_some(state.len)
     }
 
     /// Waits until `records` are durable. Returns false if they may not be.
-    pub fn commit(&self, records: &[u8]) -> bool {
+    pub(super) fn commit(&self, records: &[u8]) -> bool {
         let mut state = self.lock();
         state.pending.extend_from_slice(records);
         state.len += records.len() as u64;

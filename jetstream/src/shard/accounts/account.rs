@@ -34,7 +34,7 @@ pub struct AccountSpec {
 
 /// An account of the server, with the streams that this shard holds.
 pub(crate) struct Account {
-    /// As control has them.
+    /// As the catalog has them.
     pub limits: Arc<Tiers>,
     pub enabled: bool,
     pub is_system: bool,
@@ -63,7 +63,7 @@ struct Sum {
 
 impl StreamSums {
     /// Sums up streams, each given with the number of its consumers.
-    pub fn of<'a>(streams: impl Iterator<Item = (&'a StreamConfig, usize)>) -> StreamSums {
+    pub(crate) fn of<'a>(streams: impl Iterator<Item = (&'a StreamConfig, usize)>) -> StreamSums {
         let mut sums = StreamSums::default();
         for (config, consumers) in streams {
             let sum = sums.0.entry(config.num_replicas).or_default();
@@ -86,7 +86,7 @@ fn api_subject() -> String {
 
 impl Account {
     /// The number of API responses on all shards, and how many were errors.
-    pub fn api_counts(&self) -> (u64, u64) {
+    pub(crate) fn api_counts(&self) -> (u64, u64) {
         let AccountCounters { api_total, api_errors, .. } = &*self.counters;
         (api_total.load(Ordering::Relaxed), api_errors.load(Ordering::Relaxed))
     }
@@ -269,13 +269,9 @@ impl Accounts {
     }
 
     /// Usage and limits of an account whose streams may be on other servers.
-    pub fn account_info_of(
-        &self,
-        catalogue: &dyn CatalogView,
-        account: &str,
-    ) -> Option<AccountInfo> {
-        let count = |name: &str| catalogue.consumers(account, name).count();
-        let streams = catalogue.streams(account).map(|config| (config, count(&config.name)));
+    pub fn account_info_of(&self, view: &dyn CatalogView, account: &str) -> Option<AccountInfo> {
+        let count = |name: &str| view.consumers(account, name).count();
+        let streams = view.streams(account).map(|config| (config, count(&config.name)));
         self.account_info_with(account, &[StreamSums::of(streams)])
     }
 

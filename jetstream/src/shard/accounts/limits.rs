@@ -1,4 +1,6 @@
 //! Limits of accounts that change while the server runs.
+//!
+//! Invariant: an account whose new limits are refused keeps its former ones, and one that is removed keeps its files.
 
 use super::account::AccountSpec;
 use crate::api::error::ApiError;
@@ -15,33 +17,33 @@ impl Shard {
     /// no API here: another server may have the room.
     pub fn set_account(
         &mut self,
-        facts: AccountSpec,
+        spec: AccountSpec,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
-        let verdict = self.admit_account(&facts, now, out);
-        self.apply_account(facts, verdict.is_ok(), now, out);
+        let verdict = self.admit_account(&spec, now, out);
+        self.apply_account(spec, verdict.is_ok(), now, out);
         verdict
     }
 
-    /// The part of [`Shard::set_account`] that one shard does for all: it asks control whether the server can cover
+    /// The part of [`Shard::set_account`] that one shard does for all: it asks the catalog whether the server can cover
     /// the account's limits. Reservations change at any time, so shards that decided separately could disagree.
     ///
     /// # Errors
     /// When the limits exceed what a single server has.
     pub fn admit_account(
         &mut self,
-        facts: &AccountSpec,
+        spec: &AccountSpec,
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Result<(), ApiError> {
-        let Some(limits) = &facts.limits else { return Ok(()) };
+        let Some(limits) = &spec.limits else { return Ok(()) };
         // In a cluster, an account's limits count for all servers together.
         if self.settings().clustered.is_none() {
-            self.catalog.check_promise(&facts.name, limits)?;
+            self.catalog.check_promise(&spec.name, limits)?;
         }
-        if self.accounts.get(&facts.name).is_none() {
-            self.context(now, out).remove_unpacked(&facts.name);
+        if self.accounts.get(&spec.name).is_none() {
+            self.context(now, out).remove_unpacked(&spec.name);
         }
         Ok(())
     }
@@ -50,30 +52,30 @@ impl Shard {
     /// [`Shard::admit_account`].
     pub fn apply_account(
         &mut self,
-        facts: AccountSpec,
+        spec: AccountSpec,
         is_admitted: bool,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        self.apply_opened_account(facts, is_admitted, None, now, out);
+        self.apply_opened_account(spec, is_admitted, None, now, out);
     }
 
     /// Like [`Shard::apply_account`], with the streams that [`Shard::account_opener`] has opened. They are
     /// started by [`Shard::recover_account_step`].
     pub fn apply_opened_account(
         &mut self,
-        facts: AccountSpec,
+        spec: AccountSpec,
         is_admitted: bool,
         opened: Option<OpenedAccount>,
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let name = &facts.name;
+        let name = &spec.name;
         if !is_admitted {
             return self.accounts.refuse(name, out);
         }
-        let recovers = self.recovers(&facts);
-        if self.accounts.set(&facts, out) {
+        let recovers = self.recovers(&spec);
+        if self.accounts.set(&spec, out) {
             self.count_usage(name);
         }
         if recovers {
@@ -116,11 +118,11 @@ impl Shard {
         Some(closing)
     }
 
-    /// Whether these facts make a single server bring back the account's stored streams.
-    fn recovers(&self, facts: &AccountSpec) -> bool {
-        let is_running = self.accounts.get(&facts.name).is_some_and(|known| known.enabled)
-            || self.has_streams(&facts.name);
-        facts.limits.is_some() && !is_running && self.settings().clustered.is_none()
+    /// Whether this makes a single server bring back the account's stored streams.
+    fn recovers(&self, spec: &AccountSpec) -> bool {
+        let is_running = self.accounts.get(&spec.name).is_some_and(|known| known.enabled)
+            || self.has_streams(&spec.name);
+        spec.limits.is_some() && !is_running && self.settings().clustered.is_none()
     }
 
     /// Recounts the bytes of an account's streams on this shard, after its tiers have changed.
@@ -138,11 +140,127 @@ impl Shard {
             || self.creations.of_account(account).next().is_some()
     }
 
-    /// What opens this shard's streams of an account, if these facts would make it bring them back. In a cluster
+    /// What opens this shard's streams of an account, if this would make it bring them back. In a cluster
     /// the assignments decide that instead.
-    pub fn account_opener(&self, facts: &AccountSpec) -> Option<AccountOpener> {
-        let (name, limits) = (&facts.name, facts.limits.as_ref()?);
-        let opens = self.recovers(facts) && self.catalog.check_promise(name, limits).is_ok();
+    pub fn account_opener(&self, spec: &AccountSpec) -> Option<AccountOpener> {
+        let (name, limits) = (&spec.name, spec.limits.as_ref()?);
+        let opens = self.recovers(spec) && self.catalog.check_promise(name, limits).is_ok();
         opens.then(|| AccountOpener::new(&self.catalog, &self.files, name, self.shard))?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::deletion::{CONSUMERS, MAX_STEPS, crowded, global};
+    use crate::shard::tests::disk_jobs::Watched;
+
+    use crate::shard::tests::*;
+    use crate::util::work_counter;
+
+    #[test]
+    fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {
+        let mut watched = Watched::new();
+        watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
+        watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
+        let jobs = watched.bench.start_commit();
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        engine.remove_account("$G", *now, world);
+        watched.bench.finish(&jobs);
+        watched.settle();
+        let engine = &watched.bench.engine;
+        assert!(engine.streams.values().next().is_none() && !engine.catalog.is_assigned("$G", "S"));
+        assert_eq!(engine.backlog.bytes(), 0);
+    }
+
+    #[test]
+    fn an_account_goes_and_comes_back_in_short_turns() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = crowded(&disk);
+        for number in 0..100 {
+            bench.create(&format!("t{number}"), "");
+        }
+        // Not written yet when the account goes.
+        assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.s.c000", "", "1"), ["x"]);
+        let ack = bench.world.sent.iter().rfind(|(_, reply, ..)| reply.starts_with("$JS.ACK."));
+        let ack = ack.expect("a delivery").1.clone();
+        bench.publish_in("$G", &ack, "", "", "+ACK");
+        let Bench { engine, world, now, .. } = &mut bench;
+        while let (taken, Some(closing)) =
+            work_counter::of(|| engine.remove_account_step("$G", *now, world))
+        {
+            assert!(taken <= MAX_STEPS, "{taken} steps to stop");
+            assert_eq!(closing.run(engine.files().parallel_for(), *now), [] as [String; 0]);
+        }
+        assert!(world.subscriptions.is_empty(), "{:?}", world.subscriptions);
+        assert_eq!(engine.usage().used.get(StorageType::File), 0);
+        let opened = engine.account_opener(&global()).expect("it is gone").open(*now);
+        engine.apply_opened_account(global(), true, Some(opened), *now, world);
+        loop {
+            // Its name is free until its turn comes.
+            assert_eq!(code(&bench.create("t99", r#","subjects":["other"]"#)), 10039);
+            let (engine, world) = (&mut bench.engine, &mut bench.world);
+            let (taken, has_more) =
+                work_counter::of(|| engine.recover_account_step("$G", bench.now, world));
+            assert!(taken <= MAX_STEPS, "{taken} steps to start");
+            if !has_more {
+                break;
+            }
+        }
+        bench.engine.end_recovery("$G");
+        assert_eq!(bench.api("STREAM.NAMES", "")["total"], 101);
+        let state = &bench.api("STREAM.INFO.s", "")["state"];
+        assert_eq!((&state["messages"], &state["consumer_count"]), (&1.into(), &CONSUMERS.into()));
+        assert_eq!(bench.api("CONSUMER.INFO.s.c000", "")["ack_floor"]["stream_seq"], 1);
+    }
+
+    #[test]
+    fn accounts_have_limits_of_their_own() {
+        let limits = AccountLimits {
+            max_storage: 200,
+            max_streams: 1,
+            max_consumers: 1,
+            ..AccountLimits::UNLIMITED
+        };
+        let accounts = [("A", tiers(limits)), ("B", None)];
+        let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings(), &accounts);
+        let mut api = |account: &str, call: &str, body: &str| -> Value {
+            let responses = bench.request_in(account, &format!("$JS.API.{call}"), "", body);
+            serde_json::from_str(&responses[0]).expect("JSON")
+        };
+        assert_eq!(code(&api("A", "STREAM.CREATE.S", r#"{"name":"S","max_bytes":300}"#)), 10047);
+        assert_eq!(code(&api("A", "STREAM.CREATE.S", r#"{"name":"S"}"#)), 0);
+        assert_eq!(code(&api("A", "STREAM.CREATE.T", r#"{"name":"T"}"#)), 10027);
+        let consumer = |name: &str| {
+            format!(
+                r#"{{"stream_name":"S","config":{{"durable_name":"{name}","ack_policy":"explicit"}}}}"#
+            )
+        };
+        assert_eq!(code(&api("A", "CONSUMER.CREATE.S.a", &consumer("a"))), 0);
+        assert_eq!(code(&api("A", "CONSUMER.CREATE.S.b", &consumer("b"))), 10026);
+        assert_eq!(code(&api("B", "STREAM.CREATE.S", r#"{"name":"S"}"#)), 10039);
+        let payload = "x".repeat(100);
+        let ack = bench.request_in("A", "S", "", &payload);
+        assert_eq!(ack, [r#"{"stream":"S","seq":1}"#]);
+        let refused = bench.request_in("A", "S", "", &payload);
+        assert!(refused[0].contains("\"err_code\":10002"), "{refused:?}");
+    }
+
+    #[test]
+    fn promises_to_accounts_must_be_kept() {
+        let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
+        let mut engine = Shard::new(settings(), Arc::new(SimDisk::new(1)), secrets, 7);
+        let limits = AccountLimits { max_memory: 1 << 19, ..AccountLimits::UNLIMITED };
+        let mut add = |name: &str| {
+            let spec = AccountSpec {
+                name: name.to_owned(),
+                limits: tiers(limits),
+                is_system: false,
+                asks_elsewhere: false,
+                owns_cluster_traffic: false,
+            };
+            engine.set_account(spec, Timestamp::from_seconds(1), &mut World::default())
+        };
+        assert!(add("A").is_ok() && add("B").is_ok());
+        assert!(add("C").is_err_and(|error| error.err_code == 10028));
     }
 }

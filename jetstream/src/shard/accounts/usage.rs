@@ -4,6 +4,8 @@
 //! counts in a cache line of its own, and takes a *lease* on somewhat more than it holds. While the sum of the
 //! leases is within a limit, a check reads only that sum, which changes once in [`LEASE_BYTES`]. Nearer to the limit
 //! it adds up the exact counts. Shards that store at the same moment can pass a limit by one message each.
+//!
+//! Invariant: a shard's lease is never less than what it holds.
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::responses::AccountLimits;

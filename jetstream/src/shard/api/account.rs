@@ -2,6 +2,8 @@
 //!
 //! The shard that receives such a request validates it, gathers the data from all shards ([`Exchange::gather`]), and
 //! then answers. It serves other requests meanwhile.
+//!
+//! Invariant: a reply covers all shards, and a purge leaves the files of a stream that was created after it had passed.
 
 use super::info::InfoOptions;
 use super::request::{ApiResult, PendingRequest, Request, Served};
@@ -32,11 +34,22 @@ struct Purge {
     outcome: Result<(), ApiError>,
 }
 
-/// The streams of all shards in the order of their names.
-fn merged(parts: Vec<Listed>) -> Listed {
-    let mut all: Listed = parts.into_iter().flatten().collect();
-    all.sort_by(|(a, _), (b, _)| a.cmp(b));
-    all
+/// Calls `then` with the account's streams of all shards that overlap `subject`, ordered by name.
+fn gather_names(
+    request: &Request<'_>,
+    subject: String,
+    exchange: &mut Exchange,
+    then: impl FnOnce(&mut Shard, PendingRequest, Listed, Timestamp, &mut dyn Host) + Send + 'static,
+) -> Served {
+    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
+    let names =
+        move |shard: &mut Shard, _, _: &mut dyn Host| shard.streams_with(&account, &subject);
+    exchange.gather(pending.bytes(), names, move |shard, parts, now, out| {
+        let mut all: Listed = parts.into_iter().flatten().collect();
+        all.sort_by(|(a, _), (b, _)| a.cmp(b));
+        then(shard, pending, all, now, out);
+    });
+    Ok(None)
 }
 
 pub(super) fn info(request: &Request<'_>, exchange: &mut Exchange) -> Served {
@@ -49,7 +62,7 @@ pub(super) fn info(request: &Request<'_>, exchange: &mut Exchange) -> Served {
         StreamSums::of(online.chain(offline))
     };
     exchange.gather(pending.bytes(), sums, move |shard, parts, now, out| {
-        let info = shard.accounts.account_info_with(&pending.account, &parts);
+        let info = shard.accounts.account_info_with(pending.account(), &parts);
         let info = info.ok_or_else(|| ErrorKind::NotEnabledForAccount.into());
         pending.respond(info.map(|info| (info, None)), &mut shard.context(now, out));
     });
@@ -61,17 +74,12 @@ pub(super) fn stream_names(
     page: PageRequest,
     exchange: &mut Exchange,
 ) -> Served {
-    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
-    let names =
-        move |shard: &mut Shard, _, _: &mut dyn Host| shard.streams_with(&account, &page.subject);
-    exchange.gather(pending.bytes(), names, move |shard, parts, now, out| {
-        let all = merged(parts);
+    gather_names(request, page.subject, exchange, move |shard, pending, all, now, out| {
         let (page, part) = Page::of(&all, page.offset, NAMES_LIMIT);
         let names: Vec<String> = part.iter().map(|(name, _)| name.clone()).collect();
         let names = StreamNames { page, streams: (!names.is_empty()).then_some(names) };
         pending.respond(Ok((names, None)), &mut shard.context(now, out));
-    });
-    Ok(None)
+    })
 }
 
 /// The shards are asked twice: for their names, which decide the page, and for that page's infos.
@@ -80,27 +88,22 @@ pub(super) fn stream_list(
     page: PageRequest,
     exchange: &mut Exchange,
 ) -> Served {
-    let (pending, account) = (PendingRequest::new(request), request.account.to_owned());
-    let names =
-        move |shard: &mut Shard, _, _: &mut dyn Host| shard.streams_with(&account, &page.subject);
-    exchange.gather(pending.bytes(), names, move |shard, parts, _, _| {
-        let named = merged(parts).into_iter().map(|(name, it)| (name.clone(), it.map(|_| name)));
+    gather_names(request, page.subject, exchange, move |shard, pending, all, _, _| {
+        let named = all.into_iter().map(|(name, it)| (name.clone(), it.map(|_| name)));
         let page = MixedPage::of(named.collect(), page.offset, LIST_LIMIT);
         list_page(pending, page, &mut shard.exchange);
-    });
-    Ok(None)
+    })
 }
 
 /// Gathers the infos of a page. A stream that was deleted since its name was gathered is left out.
 fn list_page(pending: PendingRequest, page: MixedPage<String>, exchange: &mut Exchange) {
     let MixedPage { mut page, online, missing, offline } = page;
-    let account = pending.account.clone();
+    let account = pending.account().to_owned();
     let bytes = pending.bytes() + online.iter().map(|name| name.len() + 24).sum::<usize>();
     let infos = move |shard: &mut Shard, now, out: &mut dyn Host| {
-        let shown = InfoOptions { domain: true, ..InfoOptions::default() };
         let info = |name: &String| {
             let id = shard.hosted(&account, name)?;
-            shard.with_stream(id, now, out, |entry, cx| entry.stream_info(shown, cx))
+            shard.with_stream(id, now, out, |entry, cx| entry.stream_info(InfoOptions::LISTED, cx))
         };
         online.iter().filter_map(info).collect::<Vec<_>>()
     };
@@ -217,9 +220,119 @@ fn remove_account_directory(
     cx: &mut ShardContext<'_>,
 ) -> ApiResult<Option<SyncTarget>> {
     check_not_opening(cx.catalog, account)?;
-    let dir = paths::account(&cx.settings.store_dir, account);
+    let dir = cx.settings.paths().account(account);
     let hide = || hide_dir(cx.files.disk(), &dir, paths::PURGED.as_ref());
     let hidden = cx.catalog.remove_unused_directories(account, hide).transpose();
     let removal = hidden.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
     Ok(removal.map(|removal| cx.start_removal(account, Arc::new(removal))))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::sharding::{SHARDS, Server, names, nth_name_on, stream};
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    #[test]
+    fn lists_and_account_info_are_those_of_a_server_with_one_shard() {
+        let responses = |count| {
+            let disk = Arc::new(SimDisk::new(1));
+            let mut server = Server::with(count, disk, &settings(), AccountLimits::UNLIMITED);
+            for n in 0..300 {
+                let rest = format!(
+                    r#","storage":"memory","max_bytes":1000,"subjects":["s.{}.{n}"]"#,
+                    n % 7
+                );
+                assert_eq!(server.create(&format!("S{n}"), &rest), 0);
+            }
+            for n in 0..20 {
+                server.publish(&format!("s.{}.{n}", n % 7), "x");
+                let consumer =
+                    format!(r#"{{"stream_name":"S{n}","config":{{"durable_name":"c"}}}}"#);
+                assert_eq!(code(&server.api(&format!("CONSUMER.CREATE.S{n}.c"), &consumer)), 0);
+                assert_eq!(code(&server.api(&format!("STREAM.INFO.T{n}"), "")), 10059);
+            }
+            let mut responses = vec![server.api("INFO", "")];
+            for body in
+                ["", r#"{"offset":290}"#, r#"{"offset":900}"#, r#"{"subject":"s.3.*"}"#, "{"]
+            {
+                responses
+                    .extend(["STREAM.NAMES", "STREAM.LIST"].map(|call| server.api(call, body)));
+            }
+            responses
+        };
+        let sharded = responses(SHARDS);
+        assert_eq!((&sharded[0]["streams"], &sharded[0]["consumers"]), (&json!(300), &json!(20)));
+        assert_eq!(sharded[2]["streams"].as_array().map(Vec::len), Some(256));
+        assert!(sharded == responses(1));
+    }
+
+    #[test]
+    fn lists_that_wait_for_other_shards_are_answered_in_order() {
+        let (mut server, [a, ..]) = (Server::new(), names());
+        server.create(&a, "");
+        let replies: Vec<String> = (0..100).map(|_| server.send("STREAM.LIST", "")).collect();
+        server.settle();
+        let sent = server.shards.iter().flat_map(|(_, world)| &world.sent);
+        let replied: Vec<&String> =
+            sent.map(|(to, ..)| to).filter(|to| replies.contains(to)).collect();
+        assert_eq!(replied, replies.iter().collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_stream_that_is_deleted_while_it_is_listed_is_left_out() {
+        let mut server = Server::new();
+        let requested = shard_of_request("$G", b"$JS.API.STREAM.LIST", SHARDS);
+        let (kept, deleted) = (nth_name_on(requested, 0), nth_name_on((requested + 1) % SHARDS, 0));
+        server.create(&kept, "");
+        server.create(&deleted, "");
+        let list = server.send("STREAM.LIST", "");
+        assert!(server.deliver_from(requested), "the other shards tell their names");
+        server.send(&format!("STREAM.DELETE.{deleted}"), "");
+        let list = server.respond(&list);
+        assert_eq!(list["streams"].as_array().map(Vec::len), Some(1));
+        assert_eq!(list["streams"][0]["config"]["name"], kept);
+    }
+
+    #[test]
+    fn an_account_is_purged_on_all_shards() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut server = Server::with(SHARDS, disk.clone(), &settings(), AccountLimits::UNLIMITED);
+        for name in names() {
+            assert_eq!(server.create(&name, r#","max_bytes":1000"#), 0);
+        }
+        let purge = server.send_in("$SYS", "$JS.API.ACCOUNT.PURGE.$G", "");
+        assert_eq!(server.respond(&purge)["initiated"], true);
+        assert_eq!(server.api("STREAM.NAMES", "")["total"], 0);
+        assert_eq!(server.reserved(), 0);
+        assert!(!disk.exists(std::path::Path::new("/js/$G")));
+    }
+
+    #[test]
+    fn a_stream_that_is_created_while_its_account_is_purged_keeps_its_files() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut server = Server::with(SHARDS, disk.clone(), &settings(), AccountLimits::UNLIMITED);
+        let subject = "$JS.API.ACCOUNT.PURGE.$G";
+        let requested = shard_of_request("$SYS", subject.as_bytes(), SHARDS);
+        let (old, new) = (nth_name_on(0, 0), nth_name_on(0, 1));
+        server.create(&old, "");
+        let purge = server.send_in("$SYS", subject, "");
+        server.deliver_from(requested);
+        assert!(!server.shards[0].0.has_streams("$G"), "the first shard has deleted its stream");
+        server.send(&format!("STREAM.CREATE.{new}"), &stream(&new, ""));
+        // The purge ends while a task has created the files, and the stream does not run yet.
+        let jobs: Vec<Job> = std::iter::from_fn(|| server.shards[0].0.next_job()).collect();
+        jobs.iter().for_each(Job::run);
+        while (0..SHARDS).any(|shard| server.deliver_from(shard)) {}
+        let (engine, world) = &mut server.shards[0];
+        jobs.iter().for_each(|job| engine.finish(job, server.now, world));
+        let published = server.send_in("$G", &new, "x");
+        assert_eq!(server.respond(&purge)["initiated"], true);
+        assert_eq!(server.respond(&published)["seq"], 1);
+        drop(server);
+        disk.power_loss();
+        let mut server = Server::with(SHARDS, disk, &settings(), AccountLimits::UNLIMITED);
+        assert_eq!(server.api("STREAM.NAMES", "")["streams"], json!([new]));
+        assert_eq!(server.api(&format!("STREAM.INFO.{new}"), "")["state"]["messages"], 1);
+    }
 }

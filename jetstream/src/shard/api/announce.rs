@@ -1,8 +1,10 @@
 //! The replies to requests that a cluster's meta group has committed, sent by a server that has the asset.
+//!
+//! Invariant: a success is sent only once the change survives a power loss.
 
 use super::info::InfoOptions;
+use super::request::ApiResult;
 use super::request::{CompletedRequest, Requester};
-use crate::api::error::ApiError;
 use crate::api::responses::Response;
 use crate::api::subjects::{Call, StreamCall, is_cancel_move};
 use crate::consumer::ConsumerInfo;
@@ -15,13 +17,16 @@ use bytes::Bytes;
 /// Where to send the reply to a request.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyTo<'a> {
-    /// The account in which the reply is sent.
-    pub account: &'a str,
-    /// The reply subject.
-    pub reply: &'a str,
+    account: &'a str,
+    reply: &'a str,
 }
 
-impl ReplyTo<'_> {
+impl<'a> ReplyTo<'a> {
+    /// The subject `reply` in an account.
+    pub fn new(account: &'a str, reply: &'a str) -> ReplyTo<'a> {
+        ReplyTo { account, reply }
+    }
+
     /// Answers the request for a stream or consumer with its info, once that survives a power loss. `request` is
     /// the subject and the client of the request.
     pub fn announce(
@@ -35,13 +40,7 @@ impl ReplyTo<'_> {
         let is_new = announcement == Announcement::Created;
         let (call, json, awaited) = match id {
             AssetId::Stream(_) => {
-                let shown = InfoOptions {
-                    versions: true,
-                    cluster: true,
-                    did_create: is_new,
-                    ..InfoOptions::default()
-                };
-                let info = entry.stream_info(shown, cx);
+                let info = entry.stream_info(InfoOptions::announced(is_new), cx);
                 if is_new && entry.stream.is_replicated() {
                     entry.stream.advise(Action::Create, cx.now);
                     entry.pump_stream(cx);
@@ -113,21 +112,56 @@ pub enum Announcement {
     Updated,
 }
 
-/// Replies to the deletion of a stream or consumer, once that is durable.
+/// Replies to the deletion of a stream or consumer, once that is durable. The reply can be made in a
+/// later turn than the request.
 pub(crate) fn announce_removal(
-    call: &Call<'_>,
-    removed: Result<Option<SyncTarget>, ApiError>,
+    call: Call<'static>,
     requested: Option<ReplyTo<'_>>,
-    replies: &mut PendingReplies,
-    out: &mut dyn Host,
-) {
-    let Some(requested) = requested else { return };
-    let error = removed.as_ref().err().cloned();
-    let body = crate::api::responses::Success { success: error.is_none() };
-    let json = Response { kind: call.response_type(), error, body }.to_json();
-    replies.hold(removed.ok().flatten(), requested.respond(call, json), out);
+) -> impl FnOnce(ApiResult<Option<SyncTarget>>, &mut PendingReplies, &mut dyn Host) + Send + use<> {
+    let requested = requested.map(|to| (to.account.to_owned(), to.reply.to_owned()));
+    move |removed, replies, out| {
+        let Some((account, reply)) = requested else { return };
+        let error = removed.as_ref().err().cloned();
+        let body = crate::api::responses::Success { success: error.is_none() };
+        let json = Response { kind: call.response_type(), error, body }.to_json();
+        replies.hold(
+            removed.ok().flatten(),
+            ReplyTo::new(&account, &reply).respond(&call, json),
+            out,
+        );
+    }
 }
 
 fn success(call: &Call<'_>, body: impl serde::Serialize) -> Vec<u8> {
     Response { kind: call.response_type(), error: None, body }.to_json()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::NoRequester;
+    use crate::shard::tests::Bench;
+
+    #[test]
+    fn a_change_is_announced_only_after_the_sync_of_its_stream() {
+        let mut bench = Bench::new();
+        bench.create("S", "");
+        let id = bench.engine.hosted("$G", "S").expect("it runs");
+        bench.publish_in("$G", "S", "", "", "not synced");
+        bench.engine.with_stream(id, bench.now, &mut bench.world, |entry, cx| {
+            let request = ("$JS.API.STREAM.UPDATE.S", &NoRequester as &dyn Requester);
+            ReplyTo::new("$G", "reply").announce(
+                entry,
+                id.into(),
+                Announcement::Updated,
+                request,
+                cx,
+            );
+        });
+        let replies =
+            |bench: &Bench| bench.world.sent.iter().filter(|(to, ..)| to == "reply").count();
+        assert_eq!(replies(&bench), 0);
+        bench.settle();
+        assert_eq!(replies(&bench), 1);
+    }
 }

@@ -1,4 +1,6 @@
 //! Requests about consumers.
+//!
+//! Invariant: the reply to a change of a durable consumer waits until that is durable, and a refused creation leaves no files.
 
 use super::request::{ApiResult, Request, Served};
 use crate::api::command::check_identity;
@@ -19,7 +21,6 @@ use crate::shard::consumer_set::Handover;
 use crate::shard::entry::consumers::{ConsumerPlan, not_created};
 use crate::shard::entry::store_jobs::Cost;
 use crate::shard::recovery::files::has_files;
-use crate::shard::recovery::paths;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::size;
 use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry};
@@ -32,66 +33,143 @@ fn named(entry: &StreamEntry, request: &Request<'_>) -> ApiResult<ConsumerId> {
     Ok(entry.consumers.id_of(request.call.consumer()).ok_or(ErrorKind::ConsumerNotFound)?)
 }
 
-/// Creates or updates a consumer.
-pub(super) fn create(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    requested: CreateConsumerRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let identity = requested.config.is_internal().then(|| entry.stream.identity());
-    identity.as_ref().map_or(Ok(()), |identity| check_identity(identity, request.header))?;
-    let mut config = match entry.plan_requested_consumer(&requested, cx)? {
-        ConsumerPlan::Create(config) => config,
-        ConsumerPlan::Update(id, config) => {
-            // An update that changes the filters first counts the consumer's pending messages.
-            let count = entry.consumers.get(id).and_then(|it| it.consumer.count_of_update(&config));
-            let (cost, action) = (entry.cost_on(count.is_some(), false), requested.action);
-            let count = move |store: &mut dyn Store| count.map(|count| count.of(store));
-            return request.on_store(entry, cost, count, cx, move |entry, request, counted, cx| {
-                entry.update_consumer(id, config, action, counted, cx)?;
-                let info = entry.consumer_info(id, true, cx);
-                changed(request, info, SyncTarget::Consumer(id), identity)
-            });
-        }
-    };
-    let mut name = config.given_name().to_owned();
-    if name.is_empty() {
-        name = admission::generated_name(cx.random.next());
+/// The handlers of one request about the consumers of a running stream.
+pub(super) struct ConsumerApi<'a, 'cx> {
+    entry: &'a mut StreamEntry,
+    request: &'a Request<'a>,
+    cx: &'a mut ShardContext<'cx>,
+}
+
+impl<'a, 'cx> ConsumerApi<'a, 'cx> {
+    pub(super) fn new(
+        entry: &'a mut StreamEntry,
+        request: &'a Request<'a>,
+        cx: &'a mut ShardContext<'cx>,
+    ) -> Self {
+        ConsumerApi { entry, request, cx }
     }
-    if config.name.is_empty() && config.is_durable() {
-        config.name.clone_from(&name);
+
+    pub(super) fn names(self, page: &PageRequest) -> Served {
+        names(self.request, page, &listed(self.entry))
     }
-    let waits = has_files(entry.stream.config().storage, &config);
-    let cost = entry.cost_on(Consumer::searches_at_start(&config), waits);
-    let (new, disk) = ((name.as_str(), cx.now.to_date_time()), cx.files.disk().clone());
-    let files = entry.consumer_files(new, config, cx);
-    let builder = ConsumerBuilder::new(&entry.account, &entry.stream, new, cx);
-    let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
-    let create = move |messages: &mut dyn Store| {
-        // Remove the leftovers of an interrupted creation.
-        remove_dir_if_exists(disk.as_ref(), &files.directory.path.join(&files.name))
-            .map_err(|error| StoreError::Io(error.to_string()))?;
-        builder.build(messages, files.open()?, None)
-    };
-    request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {
-        // Limits may have changed while a job created the files.
-        if cost != Cost::Trivial
-            && let Err(refusal) = request
-                .check_enabled(cx.accounts)
-                .and_then(|()| entry.plan_requested_consumer(&requested, cx))
-        {
-            if let Ok(Err(error)) = made.as_mut().map(|made| made.delete(cx.now)) {
-                cx.out.log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
+
+    /// Creates or updates a consumer.
+    pub(super) fn create(self, requested: CreateConsumerRequest) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let identity = requested.config.is_internal().then(|| entry.stream.identity());
+        identity.as_ref().map_or(Ok(()), |identity| check_identity(identity, request.header))?;
+        let mut config = match entry.plan_requested_consumer(&requested, cx)? {
+            ConsumerPlan::Create(config) => config,
+            ConsumerPlan::Update(id, config) => {
+                // An update that changes the filters first counts the consumer's pending messages.
+                let count =
+                    entry.consumers.get(id).and_then(|it| it.consumer.count_of_update(&config));
+                let (cost, action) = (entry.cost_on(count.is_some(), false), requested.action);
+                let count = move |store: &mut dyn Store| count.map(|count| count.of(store));
+                return request.on_store(
+                    entry,
+                    cost,
+                    count,
+                    cx,
+                    move |entry, request, counted, cx| {
+                        entry.update_consumer(id, config, action, counted, cx)?;
+                        let info = entry.consumer_info(id, true, cx);
+                        changed(request, info, SyncTarget::Consumer(id), identity)
+                    },
+                );
             }
-            return Err(refusal);
+        };
+        let mut name = config.given_name().to_owned();
+        if name.is_empty() {
+            name = admission::generated_name(cx.random.next());
         }
-        let made = made.map_err(|error| {
-            not_created(&format!("{} > {} > {name}", entry.account, entry.name), &error, cx.out)
-        })?;
-        let id = entry.add_consumer(made, Handover::None, cx);
-        changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), identity)
-    })
+        if config.name.is_empty() && config.is_durable() {
+            config.name.clone_from(&name);
+        }
+        let waits = has_files(entry.stream.config().storage, &config);
+        let cost = entry.cost_on(Consumer::searches_at_start(&config), waits);
+        let (new, disk) = ((name.as_str(), cx.now.to_date_time()), cx.files.disk().clone());
+        let files = entry.consumer_files(new, config, cx);
+        let builder = ConsumerBuilder::new(&entry.account, &entry.stream, new, cx);
+        let builder = builder.map_err(|_| ErrorKind::NotEnabledForAccount)?;
+        let create = move |messages: &mut dyn Store| {
+            // Remove the leftovers of an interrupted creation.
+            remove_dir_if_exists(disk.as_ref(), &files.directory.path.join(&files.name))
+                .map_err(|error| StoreError::Io(error.to_string()))?;
+            builder.build(messages, files.open()?, None)
+        };
+        request.on_store(entry, cost, create, cx, move |entry, request, mut made, cx| {
+            // Limits may have changed while a job created the files.
+            if cost != Cost::Trivial
+                && let Err(refusal) = request
+                    .check_enabled(cx.accounts)
+                    .and_then(|()| entry.plan_requested_consumer(&requested, cx))
+            {
+                if let Ok(Err(error)) = made.as_mut().map(|made| made.delete(cx.now)) {
+                    cx.out
+                        .log(Level::Warn, &format!("Could not remove consumer '{name}': {error}"));
+                }
+                return Err(refusal);
+            }
+            let made = made.map_err(|error| {
+                not_created(&format!("{} > {} > {name}", entry.account, entry.name), &error, cx.out)
+            })?;
+            let id = entry.add_consumer(made, Handover::None, cx);
+            changed(request, entry.consumer_info(id, true, cx), SyncTarget::Creation(id), identity)
+        })
+    }
+
+    pub(super) fn info(self) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let info = entry.consumer_info(named(entry, request)?, true, cx);
+        Ok(Some(request.response(info.ok_or(ErrorKind::ConsumerNotFound)?)))
+    }
+
+    pub(super) fn delete(self) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let id = named(entry, request)?;
+        // An ephemeral consumer needs no sync: if it reappears, it soon expires.
+        let outlives = entry
+            .consumers
+            .get(id)
+            .is_some_and(|it| it.consumer.config().is_durable() && it.consumer.store().is_synced());
+        entry.remove_consumer(id, cx);
+        let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
+        let awaited = outlives.then(|| cx.keep_removed(&entry.account, dir));
+        Ok(Some(request.response(Success { success: true }).once_durable(awaited)))
+    }
+
+    pub(super) fn pause(self, body: &PauseRequest) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let id = named(entry, request)?;
+        let paused = entry.with_consumer(id, cx, |it, turn| {
+            it.consumer.pause(turn, body.pause_until)?;
+            ApiResult::Ok(Paused::new(it.consumer.config(), turn.now))
+        });
+        let paused = paused.ok_or(ErrorKind::ConsumerNotFound)??;
+        Ok(Some(request.response(paused).once_durable(Some(SyncTarget::Consumer(id)))))
+    }
+
+    pub(super) fn unpin(self, body: &UnpinRequest) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let unpinned = entry.with_consumer(named(entry, request)?, cx, |it, turn| {
+            let is_known = it.consumer.config().priority_groups.contains(&body.group);
+            is_known.then(|| it.consumer.unpin(&body.group, turn.now))
+        });
+        unpinned.flatten().ok_or(ErrorKind::ConsumerInvalidPriorityGroup)?;
+        Ok(Some(request.response(EmptyBody {})))
+    }
+
+    pub(super) fn list(self, page: &PageRequest) -> Served {
+        let ConsumerApi { entry, request, cx } = self;
+        let MixedPage { mut page, mut online, missing, offline } =
+            MixedPage::of(listed(entry), page.offset, LIST_LIMIT);
+        page.fit(online.iter().filter_map(|id| Some(entry.consumers.get(*id)?.consumer.config())));
+        online.truncate(page.limit);
+        let infos = online.into_iter().filter_map(|id| entry.consumer_info(id, false, cx));
+        let assets = BTreeMap::from([("consumers", infos.collect())]);
+        Ok(Some(request.response(List { page, assets, missing, offline })))
+    }
 }
 
 /// The reply for a consumer that was created or updated. `identity` is the stream's.
@@ -109,63 +187,8 @@ fn changed(
     }))
 }
 
-pub(super) fn info(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let info = entry.consumer_info(named(entry, request)?, true, cx);
-    Ok(Some(request.response(info.ok_or(ErrorKind::ConsumerNotFound)?)))
-}
-
-pub(super) fn delete(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let id = named(entry, request)?;
-    // An ephemeral consumer needs no sync: if it reappears, it soon expires.
-    let outlives = entry
-        .consumers
-        .get(id)
-        .is_some_and(|it| it.consumer.config().is_durable() && it.consumer.store().is_synced());
-    entry.remove_consumer(id, cx);
-    let dir = paths::consumers(&cx.files.stream_dir(&entry.account, &entry.name));
-    let awaited = outlives.then(|| cx.keep_removed(&entry.account, dir));
-    Ok(Some(request.response(Success { success: true }).once_durable(awaited)))
-}
-
-pub(super) fn pause(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    body: &PauseRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let id = named(entry, request)?;
-    let paused = entry.with_consumer(id, cx, |it, turn| {
-        it.consumer.pause(turn, body.pause_until)?;
-        ApiResult::Ok(Paused::new(it.consumer.config(), turn.now))
-    });
-    let paused = paused.ok_or(ErrorKind::ConsumerNotFound)??;
-    Ok(Some(request.response(paused).once_durable(Some(SyncTarget::Consumer(id)))))
-}
-
-pub(super) fn unpin(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    body: &UnpinRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let unpinned = entry.with_consumer(named(entry, request)?, cx, |it, turn| {
-        let is_known = it.consumer.config().priority_groups.contains(&body.group);
-        is_known.then(|| it.consumer.unpin(&body.group, turn.now))
-    });
-    unpinned.flatten().ok_or(ErrorKind::ConsumerInvalidPriorityGroup)?;
-    Ok(Some(request.response(EmptyBody {})))
-}
-
 /// A stream's consumers by name, except those of mirrors and sources.
-pub(super) fn listed(entry: &StreamEntry) -> Listed<ConsumerId> {
+fn listed(entry: &StreamEntry) -> Listed<ConsumerId> {
     let (all, direct) = (entry.consumers.by_name().iter(), entry.consumers.direct());
     all.filter(|(_, id)| !direct.contains(id)).map(|(name, id)| (name.clone(), Ok(*id))).collect()
 }
@@ -174,21 +197,6 @@ pub(crate) fn names<Id>(request: &Request<'_>, page: &PageRequest, all: &Listed<
     let (page, part) = Page::of(all, page.offset, NAMES_LIMIT);
     let consumers = part.iter().map(|(name, _)| name.clone()).collect();
     Ok(Some(request.response(ConsumerNames { page, consumers })))
-}
-
-pub(super) fn list(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    page: &PageRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let MixedPage { mut page, mut online, missing, offline } =
-        MixedPage::of(listed(entry), page.offset, LIST_LIMIT);
-    page.fit(online.iter().filter_map(|id| Some(entry.consumers.get(*id)?.consumer.config())));
-    online.truncate(page.limit);
-    let infos = online.into_iter().filter_map(|id| entry.consumer_info(id, false, cx));
-    let assets = BTreeMap::from([("consumers", infos.collect())]);
-    Ok(Some(request.response(List { page, assets, missing, offline })))
 }
 
 /// Resets a consumer. A job counts its pending messages first, if that takes long.
@@ -248,5 +256,123 @@ fn end_reset(
     match entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {
         Some(unsent) => unsent.reply_when_committed(response, cx.out),
         None => entry.hold(SyncTarget::Consumer(id), response, cx),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::durable_changes::{bench, syncs};
+    use crate::shard::tests::sharding::spec;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn create_and_update_mean_what_they_say() {
+        let mut bench = Bench::new();
+        bench.create("S", r#","subjects":["one","two"]"#);
+        let both = r#""durable_name":"d","ack_policy":"explicit","filter_subjects":["one","two"]"#;
+        let one = r#""durable_name":"d","ack_policy":"explicit","filter_subjects":["one"]"#;
+        for (name, action, config, expected) in [
+            ("d", "update", both, 10149),
+            ("d", "create", both, 0),
+            ("d", "create", both, 0),
+            ("d", "create", one, 10148),
+            ("d", "update", one, 0),
+            ("d", "", both, 0),
+            ("new", "update", r#""durable_name":"new","ack_policy":"explicit""#, 10149),
+            ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 0),
+            // An ephemeral one of the same configuration exists as well.
+            ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 10148),
+            ("e", "unknown", r#""name":"e","ack_policy":"explicit""#, 10025),
+        ] {
+            let response = bench.consumer_action("S", name, action, config);
+            assert_eq!(code(&response), expected, "{action} {config}: {response}");
+        }
+    }
+
+    #[test]
+    fn unpinning_is_checked() {
+        let mut bench = Bench::new();
+        bench.create("S", "");
+        bench.consumer("S", "c", r#","priority_groups":["A"],"priority_policy":"pinned_client","priority_timeout":10000000000"#);
+        for (call, body, expected) in [
+            ("S.c", r#"{"group":"B"}"#, 10160),
+            ("NONE.c", r#"{"group":"A"}"#, 10059),
+            ("S.none", r#"{"group":"A"}"#, 10014),
+            ("S.c", r#"{"group":""}"#, 10025),
+            ("S.c", r#"{"group":"group    name\r\n"}"#, 10162),
+            ("S.c", r#"{"group":"A"}"#, 0),
+        ] {
+            assert_eq!(
+                code(&bench.api(&format!("CONSUMER.UNPIN.{call}"), body)),
+                expected,
+                "{body}"
+            );
+        }
+    }
+
+    #[test]
+    fn pausing_through_the_api_outlives_a_restart() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("S", "");
+        // The bench's time is the end of 2023.
+        let until = "2023-11-14T23:00:00Z";
+        let created = bench.consumer("S", "created", &format!(r#","pause_until":"{until}""#));
+        assert_eq!(created["config"]["pause_until"], until);
+        bench.consumer("S", "plain", "");
+        let updated = bench.consumer("S", "plain", &format!(r#","pause_until":"{until}""#));
+        assert_eq!(updated["config"]["pause_until"], Value::Null, "an update does not pause");
+        assert_ne!(bench.consumer_info("S", "plain")["paused"], true);
+        let paused =
+            bench.api("CONSUMER.PAUSE.S.plain", &format!(r#"{{"pause_until":"{until}"}}"#));
+        assert_eq!((&paused["paused"], &paused["pause_until"]), (&true.into(), &until.into()));
+        assert_eq!(bench.consumer_info("S", "plain")["paused"], true);
+        bench.request("S", "x");
+        let next = "$JS.API.CONSUMER.MSG.NEXT.S.plain";
+        let rest = r#"{"batch":1,"expires":1000000000}"#;
+        assert!(bench.request_in("$G", next, "", rest).is_empty(), "paused");
+        bench.after(2);
+        let mut bench = bench.restarted(&disk);
+        for name in ["created", "plain"] {
+            assert_eq!(bench.consumer_info("S", name)["paused"], true, "{name}");
+        }
+        let resumed = bench.api("CONSUMER.PAUSE.S.plain", "");
+        assert_eq!(resumed["paused"], false);
+        assert_ne!(bench.consumer_info("S", "plain")["paused"], true);
+        assert_eq!(bench.request_in("$G", next, "", rest), ["x"]);
+        // A pause ends by itself.
+        bench.after(7200);
+        assert_ne!(bench.consumer_info("S", "created")["paused"], true);
+        let next = "$JS.API.CONSUMER.MSG.NEXT.S.created";
+        assert_eq!(bench.request_in("$G", next, "", rest), ["x"]);
+    }
+
+    #[test]
+    fn a_consumer_that_is_refused_after_its_files_were_created_leaves_none() {
+        let mut watched = Watched::new();
+        watched.bench.create("S", "");
+        watched.bench.consumer("S", "first", "");
+        watched.ask("CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#);
+        let limits = AccountLimits { max_consumers: 1, ..AccountLimits::UNLIMITED };
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        engine.set_account(spec("$G", tiers(limits)), *now, world).expect("admitted");
+        watched.settle();
+        assert!(watched.bench.got("answer").concat().contains("10026"));
+        assert!(!watched.disk.exists("/js/$G/streams/S/obs/c".as_ref()));
+    }
+
+    #[test]
+    fn a_reset_is_answered_when_it_is_written() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = bench(&disk);
+        let before = syncs(&disk);
+        bench.publish_in("$G", "$JS.API.CONSUMER.RESET.S.c", "answer", "", r#"{"seq":3}"#);
+        assert_eq!((syncs(&disk), bench.got("answer").len()), (before, 0));
+        bench.settle();
+        assert!(bench.got("answer").concat().contains(r#""reset_seq":3"#));
+        drop(bench);
+        disk.power_loss();
+        assert_eq!(Bench::on(disk).api("CONSUMER.INFO.S.c", "")["num_pending"], 1);
     }
 }

@@ -2,8 +2,12 @@
 //!
 //! Each request is parsed into a [`Command`] and handled once. Most handlers get only the entry of
 //! their stream. One that needs a job hands the rest of its work to [`Request::on_store`].
+//!
+//! Invariant: a request passes the queue limits and the parser before any handler sees it. Only the
+//! reset of a consumer that runs here goes straight to that consumer.
 
-use super::{account, consumer, stream};
+use super::stream::StreamApi;
+use super::{account, consumer};
 use crate::api::command::{Admission, Command};
 use crate::api::error::ErrorKind;
 use crate::api::limits::MAX_REQUEST_BYTES;
@@ -12,13 +16,10 @@ use crate::api::subjects::{Call, ConsumerCall, StreamCall, is_direct, is_for_clu
 use crate::consumer::subjects::reset_consumer;
 use crate::shard::api::request::{Parsed, PendingRequest, Request, Served};
 use crate::shard::assets::offline::OfflineStream;
-use crate::shard::backup::snapshot;
 use crate::shard::catalog::Scope;
 use crate::shard::scheduler::job::{Continuation, JobClass};
 use crate::shard::scheduler::store_queue::Input;
-use crate::shard::{
-    ConsumerId, Host, Incoming, Level, Requester, Shard, ShardContext, StreamEntry, Target,
-};
+use crate::shard::{ConsumerId, Host, Incoming, Level, Requester, Shard, Target};
 use crate::util::time::Timestamp;
 
 /// Request bodies longer than this are decoded by a job.
@@ -68,8 +69,11 @@ impl Shard {
             account,
             parse,
             move |shard, (mut parsed, pending), now, out| {
-                let queued =
-                    shard.queued_stream(Target::Api, &pending.account, &pending.message.subject);
+                let queued = shard.queued_stream(
+                    Target::Api,
+                    pending.account(),
+                    pending.request().subject.as_bytes(),
+                );
                 let rest: Continuation = Box::new(move |shard, now, out| {
                     drop(charge);
                     let request = pending.request();
@@ -168,33 +172,29 @@ impl Shard {
             (command, Some(offline)) => offline.serve(request, command),
             (command, None) => {
                 let (entry, mut cx) = self.split(id, now, out);
-                execute_on(entry.ok_or(ErrorKind::StreamNotFound)?, request, command, &mut cx)
+                let entry = entry.ok_or(ErrorKind::StreamNotFound)?;
+                execute_on(StreamApi::new(entry, request, &mut cx), command)
             }
         }
     }
 }
 
 /// Handles a command for a running stream, or for one of its consumers.
-fn execute_on(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    command: Command,
-    cx: &mut ShardContext<'_>,
-) -> Served {
+fn execute_on(api: StreamApi<'_, '_>, command: Command) -> Served {
     match command {
-        Command::UpdateStream(body) => stream::update(entry, request, &body, cx),
-        Command::StreamInfo(body) => stream::info(entry, request, body, cx),
-        Command::PurgeStream(body) => stream::purge(entry, request, &body.unwrap_or_default(), cx),
-        Command::GetMessage(get) => stream::get_message(entry, request, get, cx),
-        Command::DeleteMessage(body) => stream::delete_message(entry, request, body, cx),
-        Command::Snapshot(body) => snapshot::start(entry, request, body?, cx),
-        Command::ConsumerNames(page) => consumer::names(request, &page, &consumer::listed(entry)),
-        Command::ConsumerList(page) => consumer::list(entry, request, &page, cx),
-        Command::CreateConsumer(body) => consumer::create(entry, request, body, cx),
-        Command::ConsumerInfo => consumer::info(entry, request, cx),
-        Command::DeleteConsumer => consumer::delete(entry, request, cx),
-        Command::PauseConsumer(body) => consumer::pause(entry, request, &body, cx),
-        Command::UnpinConsumer(body) => consumer::unpin(entry, request, &body, cx),
+        Command::UpdateStream(body) => api.update(&body),
+        Command::StreamInfo(body) => api.info(body),
+        Command::PurgeStream(body) => api.purge(&body.unwrap_or_default()),
+        Command::GetMessage(get) => api.get_message(get),
+        Command::DeleteMessage(body) => api.delete_message(body),
+        Command::Snapshot(body) => api.snapshot(body?),
+        Command::ConsumerNames(page) => api.consumers().names(&page),
+        Command::ConsumerList(page) => api.consumers().list(&page),
+        Command::CreateConsumer(body) => api.consumers().create(body),
+        Command::ConsumerInfo => api.consumers().info(),
+        Command::DeleteConsumer => api.consumers().delete(),
+        Command::PauseConsumer(body) => api.consumers().pause(&body),
+        Command::UnpinConsumer(body) => api.consumers().unpin(&body),
         Command::StepDown(_) | Command::RemovePeer(_) | Command::CancelMove => {
             Err(ErrorKind::ClusterRequired.into())
         }
@@ -215,5 +215,134 @@ fn call_of(subject: &str, is_system: bool) -> Option<Call<'_>> {
         call if !is_system => call.filter(|_| !is_direct(subject.as_bytes())),
         Some(call @ (Call::AccountInfo | Call::AccountPurge { .. })) => Some(call),
         _ => (!is_for_cluster(subject)).then_some(Call::System),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::system::with_system;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn the_system_account_has_no_streams() {
+        let (_, mut bench) = with_system();
+        let info: Value = serde_json::from_str(&bench.system("INFO")[0]).expect("JSON");
+        assert_eq!(info["type"], "io.nats.jetstream.api.v1.account_info_response");
+        assert_eq!(code(&info), 10039);
+        for call in
+            ["STREAM.CREATE.S", "STREAM.NAMES", "CONSUMER.MSG.NEXT.S.c", "DIRECT.GET.S", "NOTHING"]
+        {
+            let response: Value = serde_json::from_str(&bench.system(call)[0]).expect("JSON");
+            assert_eq!(response["type"], "io.nats.jetstream.api.v1.system_response", "{call}");
+            assert_eq!(code(&response), 10039, "{call}");
+        }
+        for call in [
+            "META.LEADER.STEPDOWN",
+            "META.RESCUE",
+            "SERVER.REMOVE",
+            "SERVER.EVACUATE",
+            "ACCOUNT.STREAM.MOVE.A.S",
+            "ACCOUNT.STREAM.CANCEL_MOVE.A.S",
+        ] {
+            assert_eq!(bench.system(call), [] as [String; 0], "{call}");
+            let subject = format!("$JS.API.{call}");
+            assert_eq!(bench.request_in("$G", &subject, "", ""), [] as [String; 0], "{call}");
+        }
+        for (call, kind) in [
+            ("STREAM.PEER.REMOVE.S", "stream_remove_peer_response"),
+            ("STREAM.PEER.EVACUATE.S", "stream_evacuate_peer_response"),
+            ("STREAM.CANCEL_MOVE.S", "stream_cancel_move_response"),
+            ("STREAM.LEADER.STEPDOWN.S", "stream_leader_stepdown_response"),
+            ("CONSUMER.LEADER.STEPDOWN.S.c", "consumer_leader_stepdown_response"),
+            ("CONSUMER.PEER.EVACUATE.S.c", "consumer_evacuate_peer_response"),
+        ] {
+            let response = bench.api(call, "");
+            assert_eq!(code(&response), 10010, "{call}");
+            assert_eq!(response["type"], format!("io.nats.jetstream.api.v1.{kind}"));
+        }
+    }
+
+    #[test]
+    fn requests_for_a_newer_api_are_refused() {
+        let mut bench = Bench::new();
+        let header = "NATS/1.0\r\nNats-Required-Api-Level: 6\r\n\r\n";
+        for (call, expected) in [
+            ("INFO", 10185),
+            ("STREAM.NAMES", 10185),
+            ("STREAM.LIST", 10185),
+            ("STREAM.CREATE.S", 10185),
+            ("STREAM.UPDATE.S", 10185),
+            ("STREAM.INFO.S", 10185),
+            ("STREAM.DELETE.S", 10185),
+            ("STREAM.PURGE.S", 10185),
+            ("STREAM.MSG.GET.S", 10185),
+            ("STREAM.MSG.DELETE.S", 10185),
+            ("STREAM.SNAPSHOT.S", 10185),
+            ("STREAM.RESTORE.S", 10185),
+            ("STREAM.PEER.REMOVE.S", 10010),
+            ("STREAM.LEADER.STEPDOWN.S", 10010),
+            ("STREAM.CANCEL_MOVE.S", 10010),
+            ("STREAM.PEER.EVACUATE.S", 10010),
+            ("CONSUMER.NAMES.S", 10185),
+            ("CONSUMER.LIST.S", 10185),
+            ("CONSUMER.CREATE.S", 10185),
+            ("CONSUMER.CREATE.S.c", 10185),
+            ("CONSUMER.CREATE.S.c.f", 10185),
+            ("CONSUMER.DURABLE.CREATE.S.c", 10185),
+            ("CONSUMER.INFO.S.c", 10185),
+            ("CONSUMER.DELETE.S.c", 10185),
+            ("CONSUMER.PAUSE.S.c", 10185),
+            ("CONSUMER.UNPIN.S.c", 10185),
+            ("CONSUMER.LEADER.STEPDOWN.S.c", 10010),
+            ("CONSUMER.PEER.REMOVE.S.c", 10010),
+            ("CONSUMER.PEER.EVACUATE.S.c", 10010),
+        ] {
+            let responses = bench.request_in("$G", &format!("$JS.API.{call}"), header, "");
+            let response: Value = serde_json::from_str(&responses[0]).expect("JSON");
+            assert_eq!(code(&response), expected, "{call}: {response}");
+        }
+    }
+
+    #[test]
+    fn random_requests_never_panic_and_create_nothing() {
+        let mut bench = Bench::new();
+        let subjects = [
+            "STREAM.CREATE.S",
+            "STREAM.UPDATE.S",
+            "STREAM.INFO.S",
+            "STREAM.PURGE.S",
+            "STREAM.MSG.GET.S",
+            "STREAM.MSG.DELETE.S",
+            "CONSUMER.CREATE.S.c",
+            "CONSUMER.PAUSE.S.c",
+            "CONSUMER.UNPIN.S.c",
+            "STREAM.SNAPSHOT.S",
+            "STREAM.RESTORE.S",
+        ];
+        let bodies = [
+            "",
+            "{",
+            "[]",
+            "null",
+            "\"x\"",
+            "{\"name\":{}}",
+            "{\"name\":\"S\",\"max_age\":-1}",
+            "{\"name\":\"S\",\"first_seq\":99999999999999999999999}",
+            "{\"name\":\"S\",\"x\":1}",
+            "{\"seq\":-1}",
+            "\u{0}\u{1}",
+            "{\"stream_name\":\"S\",\"config\":{\"backoff\":[1,\"x\"]}}",
+        ];
+        for subject in subjects {
+            for body in bodies {
+                // A restore needs no more than the name in its subject.
+                if (subject, body) == ("STREAM.RESTORE.S", "null") {
+                    continue;
+                }
+                let response = bench.api(subject, body);
+                assert_ne!(code(&response), 0, "{subject} {body}");
+            }
+        }
+        assert_eq!(bench.engine.totals().streams, 0);
     }
 }

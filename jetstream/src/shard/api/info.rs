@@ -1,4 +1,6 @@
 //! Streams and consumers as the API shows them.
+//!
+//! Invariant: the metadata that only replies carry is added to a copy, and never stored.
 
 use crate::api::level;
 use crate::api::responses::{Alternate, ClusterInfo, StreamInfo};
@@ -13,21 +15,35 @@ use crate::types::StreamState;
 use std::collections::BTreeMap;
 
 /// The optional parts of a stream's info.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct InfoOptions {
     /// The version metadata that only responses carry.
-    pub versions: bool,
+    versions: bool,
     /// The domain.
-    pub domain: bool,
+    domain: bool,
     /// The `cluster` object.
-    pub cluster: bool,
+    cluster: bool,
     /// The info answers a create request.
-    pub did_create: bool,
+    did_create: bool,
 }
 
 impl InfoOptions {
+    const BARE: Self = Self { versions: false, domain: false, cluster: false, did_create: false };
+    pub(crate) const RESTORED: Self = Self { versions: true, ..Self::BARE };
+    pub(crate) const CREATED: Self = Self { did_create: true, ..Self::RESTORED };
+    pub(crate) const UPDATED: Self = Self { domain: true, ..Self::RESTORED };
+    pub(crate) const REQUESTED: Self = Self { cluster: true, ..Self::UPDATED };
+    pub(crate) const LISTED: Self = Self { domain: true, ..Self::BARE };
+    /// In the lists of a cluster, and in monitoring.
+    pub(crate) const REPORTED: Self = Self { cluster: true, ..Self::BARE };
+
+    /// In a cluster's reply to a creation or an update.
+    pub(crate) fn announced(did_create: bool) -> Self {
+        Self { cluster: true, did_create, ..Self::RESTORED }
+    }
+
     /// A stream with its state. `consumers` counts those on this server.
-    pub fn stream_info(
+    pub(crate) fn stream_info(
         self,
         stream: &Stream,
         consumers: usize,
@@ -110,5 +126,50 @@ pub(crate) fn filter_of(subject: &str) -> SubjectFilter {
         SubjectFilter::All
     } else {
         SubjectFilter::any([subject])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::api::level::SERVER_VERSION;
+
+    use crate::shard::tests::*;
+    use serde_json::json;
+    use std::path::Path;
+
+    #[test]
+    fn versions_are_shown_and_only_the_needed_level_is_stored() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        let given = r#","metadata":{"_nats.ver":"mine","_nats.level":"mine","_nats.req.level":"9","a":"b"}"#;
+        let shown = |level: &str| json!({"_nats.req.level": level, "_nats.ver": SERVER_VERSION, "_nats.level": "5", "a": "b"});
+        let stored = |path: &str| -> Value {
+            let content = disk.read(Path::new(path)).expect("it is there");
+            serde_json::from_slice::<Value>(&content).expect("JSON")["metadata"].clone()
+        };
+        for _ in 0..2 {
+            assert_eq!(bench.create("S", given)["config"]["metadata"], shown("0"));
+        }
+        assert_eq!(bench.api("STREAM.INFO.S", "")["config"]["metadata"], shown("0"));
+        let update = format!(r#"{{"name":"S","allow_msg_ttl":true{given}}}"#);
+        assert_eq!(bench.api("STREAM.UPDATE.S", &update)["config"]["metadata"], shown("1"));
+        let expected = json!({"_nats.req.level": "1", "a": "b"});
+        assert_eq!(stored("/js/$G/streams/S/meta.inf"), expected);
+        assert_eq!(bench.api("STREAM.LIST", "")["streams"][0]["config"]["metadata"], expected);
+        for _ in 0..2 {
+            assert_eq!(bench.consumer("S", "c", given)["config"]["metadata"], shown("0"));
+        }
+        assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["metadata"], shown("0"));
+        let expected = json!({"_nats.req.level": "0", "a": "b"});
+        assert_eq!(stored("/js/$G/streams/S/obs/c/meta.inf"), expected);
+        assert_eq!(
+            bench.api("CONSUMER.LIST.S", "")["consumers"][0]["config"]["metadata"],
+            expected
+        );
+        let until = r#"{"pause_until":"2030-01-01T00:00:00Z"}"#;
+        assert_eq!(bench.api("CONSUMER.PAUSE.S.c", until)["paused"], true);
+        assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["metadata"], shown("1"));
+        assert_eq!(bench.api("CONSUMER.PAUSE.S.c", "")["paused"], false);
+        assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["metadata"], shown("0"));
     }
 }

@@ -30,7 +30,7 @@ struct BurstLimit {
 
 impl Burst {
     /// Counts a message for a stream; false if it exceeds the operator's limits.
-    pub fn takes_message(
+    pub(crate) fn takes_message(
         &mut self,
         message: &Incoming,
         settings: &Settings,
@@ -105,13 +105,13 @@ impl Requests {
         self.backlog.unwrap_or(now)
     }
 
-    pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
+    pub(crate) fn set_backlog(&mut self, taken: Option<Timestamp>) {
         self.backlog = taken;
     }
 
     /// Counts a request against the queue limits. Returns whether to serve it. One that needs all
     /// shards is dropped unless the shard `can_gather`.
-    pub fn takes(
+    pub(crate) fn takes(
         &mut self,
         account: &str,
         call: &Call<'_>,
@@ -132,7 +132,7 @@ impl Requests {
     }
 
     /// When dropped requests must be reported.
-    pub fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let changes = (self.dropped_changes > 0).then_some(self.changes.all.at);
         let questions = (self.dropped_questions > 0).then_some(self.questions.all.at);
         // One advisory reports a whole backlog.

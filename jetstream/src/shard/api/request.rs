@@ -83,7 +83,7 @@ pub(crate) struct ApiResponse {
 
 impl ApiResponse {
     /// A successful reply.
-    pub fn new(json: Vec<u8>) -> ApiResponse {
+    pub(crate) fn new(json: Vec<u8>) -> ApiResponse {
         ApiResponse {
             header: Vec::new(),
             json,
@@ -95,7 +95,7 @@ impl ApiResponse {
     }
 
     /// The answer with a header field.
-    pub fn with_field(mut self, name: &str, value: &str) -> ApiResponse {
+    pub(crate) fn with_field(mut self, name: &str, value: &str) -> ApiResponse {
         headers::append(&mut self.header, name, value);
         self
     }
@@ -124,7 +124,7 @@ impl<'a> Request<'a> {
     }
 
     /// The `type` of the reply. A Go server asks for a stream's info in place of a repeated creation.
-    pub fn response_type(&self) -> String {
+    pub(crate) fn response_type(&self) -> String {
         let is_create = matches!(self.call, Call::Stream { call: StreamCall::Info, .. })
             && headers::value(self.header, headers::RESPONSE_TYPE) == Some(b"create");
         let create = Call::Stream { stream: "", call: StreamCall::Create };
@@ -132,12 +132,12 @@ impl<'a> Request<'a> {
     }
 
     /// A successful reply.
-    pub fn response(&self, body: impl Serialize) -> ApiResponse {
+    pub(crate) fn response(&self, body: impl Serialize) -> ApiResponse {
         ApiResponse::new(Response { kind: self.response_type(), error: None, body }.to_json())
     }
 
     /// The reply to a request that is refused.
-    pub fn refusal(&self, error: ApiError) -> ApiResponse {
+    pub(crate) fn refusal(&self, error: ApiError) -> ApiResponse {
         let is_delayed =
             error.is(ErrorKind::StreamOfflineReason) || error.is(ErrorKind::ConsumerOfflineReason);
         let json = command::error_response(&self.call, self.response_type(), error);
@@ -145,7 +145,7 @@ impl<'a> Request<'a> {
     }
 
     /// The reply to a valid removal that has failed. The reference does not count it as an error.
-    pub fn failure(&self, error: ApiError) -> ApiResponse {
+    pub(crate) fn failure(&self, error: ApiError) -> ApiResponse {
         ApiResponse { is_error: false, ..self.refusal(error) }
     }
 
@@ -156,7 +156,7 @@ impl<'a> Request<'a> {
     }
 
     /// Fails if the account has lost JetStream while the request waited.
-    pub fn check_enabled(&self, accounts: &Accounts) -> ApiResult<()> {
+    pub(crate) fn check_enabled(&self, accounts: &Accounts) -> ApiResult<()> {
         accounts
             .is_enabled(self.account)
             .then_some(())
@@ -164,7 +164,7 @@ impl<'a> Request<'a> {
     }
 
     /// Sends, delays or holds the reply, if there is one, and counts it. `entry` is the request's stream.
-    pub fn reply(
+    pub(crate) fn reply(
         &self,
         served: Served,
         entry: Option<&mut StreamEntry>,
@@ -207,7 +207,7 @@ impl<'a> Request<'a> {
     /// Runs `work` on a stream's store, and then `finish`: at once if that is [`Cost::Trivial`], and
     /// otherwise in a job. No other input reaches the stream in between. If the stream is gone by
     /// then, the request is refused.
-    pub fn on_store<T: Send + 'static>(
+    pub(crate) fn on_store<T: Send + 'static>(
         &self,
         entry: &mut StreamEntry,
         cost: Cost,
@@ -247,13 +247,13 @@ const REQUESTER_BYTES: usize = 1 << 10;
 
 /// A request that is answered in a later turn.
 pub(crate) struct PendingRequest {
-    pub account: String,
-    pub message: Incoming,
-    pub requester: RequesterInfo,
+    account: String,
+    message: Incoming,
+    requester: RequesterInfo,
 }
 
 impl PendingRequest {
-    pub fn new(request: &Request<'_>) -> PendingRequest {
+    pub(crate) fn new(request: &Request<'_>) -> PendingRequest {
         PendingRequest {
             account: request.account.to_owned(),
             message: request.message.clone(),
@@ -261,11 +261,15 @@ impl PendingRequest {
         }
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn account(&self) -> &str {
+        &self.account
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
         size(&self.message) + REQUESTER_BYTES
     }
 
-    pub fn request(&self) -> Request<'_> {
+    pub(crate) fn request(&self) -> Request<'_> {
         // The subject has been parsed before.
         let subject = std::str::from_utf8(&self.message.subject).unwrap_or_default();
         let call = Call::parse(subject).unwrap_or(Call::System);
@@ -273,7 +277,7 @@ impl PendingRequest {
     }
 
     /// Replies with an error, or with a body once the removal beside it is durable.
-    pub fn respond(
+    pub(crate) fn respond(
         &self,
         outcome: ApiResult<(impl Serialize, Option<SyncTarget>)>,
         cx: &mut ShardContext<'_>,
@@ -285,7 +289,7 @@ impl PendingRequest {
     }
 
     /// Runs the rest of a handler as soon as the stream is not busy, and replies.
-    pub fn resume(
+    pub(crate) fn resume(
         self,
         entry: Option<&mut StreamEntry>,
         cx: &mut ShardContext<'_>,
@@ -316,5 +320,36 @@ impl ShardContext<'_> {
     /// Sends a cluster's reply after half a second, so that a better one from another server arrives first.
     pub fn reply_later(&mut self, reply: &Bytes, json: Vec<u8>) {
         self.replies.delay(self.settings.replies_in(""), reply, &json, self.now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::durable_changes::bench;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn a_change_that_cannot_be_made_durable_is_answered_with_an_error() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = bench(&disk);
+        let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
+        bench.publish_in("$G", "$JS.API.STREAM.UPDATE.S", "answer", "", update);
+        disk.set_fault(disk.calls(), crate::disk::Fault::FailFromNow);
+        bench.settle();
+        let response = bench.got("answer").concat();
+        assert!(response.contains(r#""error""#), "{response}");
+    }
+
+    #[test]
+    fn answers_count_and_are_told_to_who_listens() {
+        let mut bench = Bench::new();
+        bench.world.listeners.push("$JS.EVENT.ADVISORY.>".to_owned());
+        bench.create("S", "");
+        bench.api("STREAM.INFO.nope", "");
+        assert_eq!(bench.engine.accounts().api_counts(), (2, 1));
+        let told: Vec<&str> = bench.world.sent.iter().map(|(to, ..)| to.as_str()).collect();
+        assert!(told.contains(&"$JS.EVENT.ADVISORY.STREAM.CREATED.S"));
+        assert_eq!(told.iter().filter(|to| **to == "$JS.EVENT.ADVISORY.API").count(), 2);
+        assert_eq!(bench.api("INFO", "")["api"]["total"], 2);
     }
 }

@@ -1,15 +1,19 @@
 //! Requests about streams.
+//!
+//! Invariant: the reply to a change waits until that is durable.
 
+use super::consumer::ConsumerApi;
 use super::info::{InfoOptions, filter_of, page_of_subjects, subjects_of};
 use super::request::{ApiResponse, ApiResult, Request, Served};
 use crate::api::error::ErrorKind;
 use crate::api::requests::{
-    MessageDeleteRequest, PurgeRequest, StreamConfigRequest, StreamInfoRequest,
+    MessageDeleteRequest, PurgeRequest, SnapshotRequest, StreamConfigRequest, StreamInfoRequest,
 };
 use crate::api::responses::{
     MessageGet, Page, PagedStreamInfo, Purged, Response, SUBJECTS_LIMIT, StoredMessageJson, Success,
 };
-use crate::shard::assets::update::store_config;
+use crate::shard::assets::update::StreamUpdate;
+use crate::shard::backup::snapshot;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::entry::store_jobs::Cost;
 use crate::shard::{ShardContext, StreamEntry};
@@ -20,97 +24,125 @@ use crate::stream::{GetRequest, PurgedStore};
 use crate::types::{StreamSequence, StreamState};
 use data_encoding::BASE64;
 
-pub(super) fn info(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    requested: StreamInfoRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let shown = InfoOptions { versions: true, domain: true, cluster: true, did_create: false };
-    let mut info = entry.stream_info(shown, cx);
-    let kind = request.response_type();
-    let response = move |page, info| {
-        let body = PagedStreamInfo { page, info: Some(info) };
-        ApiResponse::new(Response { kind, error: None, body }.to_json())
-    };
-    if requested.subjects_filter.is_empty() && !requested.deleted_details {
-        return Ok(Some(response(Page::default(), info)));
+/// The handlers of one request about a running stream.
+pub(super) struct StreamApi<'a, 'cx> {
+    entry: &'a mut StreamEntry,
+    request: &'a Request<'a>,
+    cx: &'a mut ShardContext<'cx>,
+}
+
+impl<'a, 'cx> StreamApi<'a, 'cx> {
+    pub(super) fn new(
+        entry: &'a mut StreamEntry,
+        request: &'a Request<'a>,
+        cx: &'a mut ShardContext<'cx>,
+    ) -> Self {
+        StreamApi { entry, request, cx }
     }
-    let add_details = move |store: &mut dyn Store| {
-        if requested.deleted_details {
-            let consumers = info.state.consumers;
-            info.state = StreamState { consumers, ..store.state() };
+
+    /// The handlers for the stream's consumers.
+    pub(super) fn consumers(self) -> ConsumerApi<'a, 'cx> {
+        ConsumerApi::new(self.entry, self.request, self.cx)
+    }
+
+    pub(super) fn snapshot(self, body: SnapshotRequest) -> Served {
+        snapshot::start(self.entry, self.request, body, self.cx)
+    }
+
+    pub(super) fn info(self, requested: StreamInfoRequest) -> Served {
+        let StreamApi { entry, request, cx } = self;
+        let mut info = entry.stream_info(InfoOptions::REQUESTED, cx);
+        let kind = request.response_type();
+        let response = move |page, info| {
+            let body = PagedStreamInfo { page, info: Some(info) };
+            ApiResponse::new(Response { kind, error: None, body }.to_json())
+        };
+        if requested.subjects_filter.is_empty() && !requested.deleted_details {
+            return Ok(Some(response(Page::default(), info)));
         }
-        let mut page = Page::default();
-        let filter = &requested.subjects_filter;
-        let all = if filter.is_empty() { Vec::new() } else { subjects_of(store, filter) };
-        // Without subjects there are no pages.
-        if !all.is_empty() {
-            let part;
-            (page, part) = Page::of(&all, requested.offset, SUBJECTS_LIMIT);
-            // Only here is a page beyond the end shown with the requested offset.
-            page.offset = usize::try_from(requested.offset).unwrap_or(0);
-            info.state.subjects = page_of_subjects(part);
+        let add_details = move |store: &mut dyn Store| {
+            if requested.deleted_details {
+                let consumers = info.state.consumers;
+                info.state = StreamState { consumers, ..store.state() };
+            }
+            let mut page = Page::default();
+            let filter = &requested.subjects_filter;
+            let all = if filter.is_empty() { Vec::new() } else { subjects_of(store, filter) };
+            // Without subjects there are no pages.
+            if !all.is_empty() {
+                let part;
+                (page, part) = Page::of(&all, requested.offset, SUBJECTS_LIMIT);
+                // Only here is a page beyond the end shown with the requested offset.
+                page.offset = usize::try_from(requested.offset).unwrap_or(0);
+                info.state.subjects = page_of_subjects(part);
+            }
+            response(page, info)
+        };
+        let cost = entry.cost_on(true, false);
+        request.on_store(entry, cost, add_details, cx, |_, _, response, _| Ok(Some(response)))
+    }
+
+    pub(super) fn update(self, body: &StreamConfigRequest) -> Served {
+        let StreamApi { entry, request, cx } = self;
+        let (old, consumers, now) = (entry.stream.config(), entry.consumers.configs(), cx.now);
+        let planner = cx.catalog.planner(request.account);
+        let config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
+        let update = StreamUpdate::new(&entry.stream, config, false);
+        let update = move |store: &mut dyn Store| update.store(store, now);
+        let cost = entry.cost_of_change();
+        request.on_store(entry, cost, update, cx, |entry, request, updated, cx| {
+            entry.adopt_config(updated, cx)?;
+            let info = entry.stream_info(InfoOptions::UPDATED, cx);
+            Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream))))
+        })
+    }
+
+    pub(super) fn purge(self, body: &PurgeRequest) -> Served {
+        let StreamApi { entry, request, cx } = self;
+        let (filter, below) = (filter_of(&body.filter), StreamSequence::new(body.sequence));
+        let purge = store::PurgeRequest { filter, below, keep: body.keep };
+        entry.stream.check_purge(&purge)?;
+        let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
+        let cost = entry.cost_of_change();
+        request.on_store(entry, cost, remove, cx, |entry, request, (purged, purge), cx| {
+            let purged = entry.stream.end_purge(purge, purged, cx.now);
+            end_removal(entry, request, purged.map(|purged| Purged { success: true, purged }), cx)
+        })
+    }
+
+    pub(super) fn delete_message(self, body: MessageDeleteRequest) -> Served {
+        let StreamApi { entry, request, cx } = self;
+        entry.stream.check_delete()?;
+        let (sequence, mut random) = (StreamSequence::new(body.sequence), cx.files.secrets()());
+        let remove = move |store: &mut dyn Store| match body.no_erase {
+            true => store.remove(sequence),
+            false => store.erase(sequence, &mut *random),
+        };
+        let cost = if body.no_erase { entry.cost_of_change() } else { entry.cost_of_erasure() };
+        request.on_store(entry, cost, remove, cx, move |entry, request, removed, cx| {
+            let deleted = entry.stream.end_delete(sequence, removed, cx.now);
+            end_removal(entry, request, deleted.map(|()| Success { success: true }), cx)
+        })
+    }
+
+    /// The lookup is tried here, then in a short job, then in a long one.
+    pub(super) fn get_message(self, get: GetRequest) -> Served {
+        let StreamApi { entry, request, cx } = self;
+        let no_headers = get.no_headers;
+        if let Some(found) = quickly(entry.stream.store(), &mut { ALLOWANCE }, |it| get.find(it)) {
+            return get_response(request, found, no_headers);
         }
-        response(page, info)
-    };
-    let cost = entry.cost_on(true, false);
-    request.on_store(entry, cost, add_details, cx, |_, _, response, _| Ok(Some(response)))
-}
-
-pub(super) fn update(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    body: &StreamConfigRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let (old, consumers, now) = (entry.stream.config(), entry.consumers.configs(), cx.now);
-    let planner = cx.catalog.planner(request.account);
-    let config = planner.assign_update(old, consumers, &body.config, body.pedantic)?;
-    let update = store_config(&entry.stream, config, false, now);
-    let cost = entry.cost_of_change();
-    request.on_store(entry, cost, update, cx, |entry, request, updated, cx| {
-        entry.adopt_config(updated, cx)?;
-        let shown = InfoOptions { versions: true, domain: true, ..InfoOptions::default() };
-        let info = entry.stream_info(shown, cx);
-        Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream))))
-    })
-}
-
-pub(super) fn purge(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    body: &PurgeRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let (filter, below) = (filter_of(&body.filter), StreamSequence::new(body.sequence));
-    let purge = store::PurgeRequest { filter, below, keep: body.keep };
-    entry.stream.check_purge(&purge)?;
-    let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
-    let cost = entry.cost_of_change();
-    request.on_store(entry, cost, remove, cx, |entry, request, (purged, purge), cx| {
-        let purged = entry.stream.end_purge(purge, purged, cx.now);
-        end_removal(entry, request, purged.map(|purged| Purged { success: true, purged }), cx)
-    })
-}
-
-pub(super) fn delete_message(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    body: MessageDeleteRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    entry.stream.check_delete()?;
-    let (sequence, mut random) = (StreamSequence::new(body.sequence), cx.files.secrets()());
-    let remove = move |store: &mut dyn Store| match body.no_erase {
-        true => store.remove(sequence),
-        false => store.erase(sequence, &mut *random),
-    };
-    let cost = if body.no_erase { entry.cost_of_change() } else { entry.cost_of_erasure() };
-    request.on_store(entry, cost, remove, cx, move |entry, request, removed, cx| {
-        let deleted = entry.stream.end_delete(sequence, removed, cx.now);
-        end_removal(entry, request, deleted.map(|()| Success { success: true }), cx)
-    })
+        let short = move |store: &mut dyn Store| (briefly(store, |it| get.find(it)), get);
+        request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
+            if let Some(found) = tried {
+                return get_response(request, found, no_headers);
+            }
+            let long = move |store: &mut dyn Store| get.find(store);
+            request.on_store(entry, Cost::Grows, long, cx, move |_, request, found, _| {
+                get_response(request, found, no_headers)
+            })
+        })
+    }
 }
 
 /// Carries out the effects of a removal. The response waits until that is durable.
@@ -128,29 +160,6 @@ fn end_removal(
     }))
 }
 
-/// The lookup is tried here, then in a short job, then in a long one.
-pub(super) fn get_message(
-    entry: &mut StreamEntry,
-    request: &Request<'_>,
-    get: GetRequest,
-    cx: &mut ShardContext<'_>,
-) -> Served {
-    let no_headers = get.no_headers;
-    if let Some(found) = quickly(entry.stream.store(), &mut { ALLOWANCE }, |it| get.find(it)) {
-        return get_response(request, found, no_headers);
-    }
-    let short = move |store: &mut dyn Store| (briefly(store, |it| get.find(it)), get);
-    request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
-        if let Some(found) = tried {
-            return get_response(request, found, no_headers);
-        }
-        let long = move |store: &mut dyn Store| get.find(store);
-        request.on_store(entry, Cost::Grows, long, cx, move |_, request, found, _| {
-            get_response(request, found, no_headers)
-        })
-    })
-}
-
 /// The response to a message get. Only an error is counted and audited.
 fn get_response(request: &Request<'_>, found: Option<StoredMessage>, no_headers: bool) -> Served {
     let found = found.ok_or(ErrorKind::NoMessageFound)?;
@@ -162,4 +171,133 @@ fn get_response(request: &Request<'_>, found: Option<StoredMessage>, no_headers:
         time: found.timestamp(),
     });
     Ok(Some(ApiResponse { is_counted: false, ..request.response(MessageGet { message }) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::queries::subjects;
+    use crate::shard::tests::test_server::{TestServer, both};
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    /// Clients that ask for page after page take the offset of the reply for that of their request.
+    #[test]
+    fn a_page_of_subjects_behind_the_end_has_the_offset_asked_for() {
+        both(|server, storage| {
+            server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
+            server.publish("foo", "OK");
+            let page = json!({"subjects_filter": ">", "offset": 4});
+            let info = server.api("STREAM.INFO.TEST", page);
+            assert_eq!((&info["total"], &info["offset"]), (&json!(1), &json!(4)));
+            assert!(info["state"].get("subjects").is_none());
+        });
+    }
+
+    #[test]
+    fn subjects_are_counted_through_deletes_purges_and_restarts() {
+        both(|server, storage| {
+            server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
+            for (subject, count) in [("foo", 2), ("bar", 1), ("baz", 2), ("bar", 2)] {
+                server.publish_many(subject, count);
+            }
+            let check = |server: &mut TestServer, expected: Value| {
+                assert_eq!(subjects(server, ">"), expected);
+                assert_eq!(subjects(server, "*"), expected);
+                let count = expected.as_object().map_or(0, serde_json::Map::len);
+                assert_eq!(
+                    server.state("TEST")["num_subjects"].as_u64().unwrap_or(0),
+                    count as u64
+                );
+            };
+            check(server, json!({"foo": 2, "bar": 3, "baz": 2}));
+            assert_eq!(subjects(server, "foo"), json!({"foo": 2}));
+            server.delete_message("TEST", 6);
+            check(server, json!({"foo": 2, "bar": 2, "baz": 2}));
+            server.delete_message("TEST", 5);
+            server.publish("baz", "ok");
+            check(server, json!({"foo": 2, "bar": 2, "baz": 2}));
+            server.purge("TEST", json!({"filter": "bar"}));
+            check(server, json!({"foo": 2, "baz": 2}));
+            if storage == "file" {
+                server.restart();
+                check(server, json!({"foo": 2, "baz": 2}));
+            }
+            let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": ">"}));
+            assert_eq!((&info["total"], &info["limit"]), (&json!(2), &json!(100_000)));
+            server.purge("TEST", "");
+            check(server, json!(null));
+            let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": ">"}));
+            assert_eq!((&info["total"], &info["limit"]), (&json!(0), &json!(0)));
+        });
+    }
+
+    #[test]
+    fn purge_past_the_end_leaves_no_subjects() {
+        both(|server, storage| {
+            server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
+            server.publish("foo", "");
+            assert_eq!(subjects(server, ">"), json!({"foo": 1}));
+            server.purge("TEST", json!({"seq": 100}));
+            assert_eq!(subjects(server, ">"), json!(null));
+        });
+    }
+
+    #[test]
+    fn purge_up_to_a_sequence_leaves_it_first_and_no_gap() {
+        both(|server, storage| {
+            server.stream(json!({"name": "TEST", "subjects": ["test"], "storage": storage}));
+            let body = "x".repeat(100);
+            for _ in 0..2000 {
+                server.publish("test", &body);
+            }
+            assert_eq!(server.purge("TEST", json!({"seq": 1800})), 1799);
+            let state = server.state("TEST");
+            for (field, value) in [("messages", 201), ("first_seq", 1800), ("last_seq", 2000)] {
+                assert_eq!(state[field], value, "{field}");
+            }
+            assert!(state["num_deleted"].is_null());
+        });
+    }
+
+    #[test]
+    fn purge_up_to_a_gap_moves_on_to_what_follows_it() {
+        both(|server, storage| {
+            server.stream(json!({"name": "TEST", "subjects": ["test.*"], "storage": storage}));
+            let body = "x".repeat(100);
+            server.publish("test.start", &body);
+            for _ in 0..2000 {
+                server.publish("test.mid", &body);
+            }
+            server.publish("test.end", &body);
+            server.purge("TEST", json!({"filter": "test.mid"}));
+            let state = server.state("TEST");
+            assert_eq!((&state["messages"], &state["num_deleted"]), (&json!(2), &json!(2000)));
+            server.purge("TEST", json!({"seq": 1800}));
+            let state = server.state("TEST");
+            for (field, value) in [("messages", 1), ("first_seq", 2002), ("last_seq", 2002)] {
+                assert_eq!(state[field], value, "{field}");
+            }
+            assert!(state["num_deleted"].is_null());
+        });
+    }
+
+    #[test]
+    fn a_removal_is_durable_before_it_is_answered() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("S", "");
+        for n in 0..3 {
+            bench.request("S", &n.to_string());
+        }
+        bench.world.listeners.push("inbox".to_owned());
+        let body = r#"{"seq":2,"no_erase":true}"#;
+        bench.publish_in("$G", "$JS.API.STREAM.MSG.DELETE.S", "inbox", "", body);
+        assert_eq!(bench.got("inbox"), [""; 0]);
+        bench.settle();
+        assert!(bench.got("inbox").concat().contains(r#""success":true"#));
+        drop(bench);
+        disk.power_loss();
+        let mut bench = Bench::on(disk);
+        assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 2);
+    }
 }

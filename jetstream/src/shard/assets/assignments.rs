@@ -1,5 +1,7 @@
 //! Streams and consumers that a cluster has assigned to this server. The meta group has already validated and committed
 //! their existence and configuration.
+//!
+//! Invariant: the files of a stream that has messages and cannot be read are never replaced. A call that is repeated creates nothing twice.
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::subjects::{Call, StreamCall};
@@ -7,8 +9,7 @@ use crate::config::{StorageType, StreamConfig, StreamMeta};
 use crate::shard::api::announce::{ReplyTo, announce_removal};
 use crate::shard::assets::create::NewStream;
 use crate::shard::assets::staging::FileStaging;
-use crate::shard::recovery::files::Opened;
-use crate::shard::recovery::paths;
+use crate::shard::recovery::opened::Opened;
 use crate::shard::{ConsumerId, Host, Level, Shard, StreamId, StreamKey};
 use crate::store::error::StoreError;
 use crate::util::time::{DateTime, Timestamp};
@@ -58,7 +59,7 @@ impl Shard {
             }
             found => found.and_then(Result::ok),
         };
-        let is_same = |meta: &crate::config::StreamMeta| {
+        let is_same = |meta: &StreamMeta| {
             meta.created.to_timestamp() == created.to_timestamp()
                 && meta.config.storage == config.storage
         };
@@ -101,12 +102,10 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) {
-        let requested =
-            requested.map(|requested| (requested.account.to_owned(), requested.reply.to_owned()));
+        let call = Call::Stream { stream: "", call: StreamCall::Delete };
+        let announce = announce_removal(call, requested);
         let announce = move |shard: &mut Shard, deleted, _, out: &mut dyn Host| {
-            let requested = requested.as_ref().map(|(account, reply)| ReplyTo { account, reply });
-            let call = Call::Stream { stream: "", call: StreamCall::Delete };
-            announce_removal(&call, deleted, requested, &mut shard.replies, out);
+            announce(deleted, &mut shard.replies, out);
         };
         match id {
             Some(id) => self.delete_stream(id, announce, now, out),
@@ -128,12 +127,12 @@ impl Shard {
             entry.remove_consumer(id, &mut cx);
             // A replica may have files from the time when it was unreplicated.
             cx.files.remove_stored_consumer(&entry.account, &entry.name, &name, cx.out);
-            let dir = cx.files.stream_dir(&entry.account, &entry.name);
-            Some(cx.keep_removed(&entry.account, paths::consumers(&dir)))
+            let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
+            Some(cx.keep_removed(&entry.account, dir))
         });
         let call = crate::api::subjects::ConsumerCall::Delete;
         let call = Call::Consumer { stream: "", consumer: "", call };
-        announce_removal(&call, Ok(awaited), requested, &mut self.replies, out);
+        announce_removal(call, requested)(Ok(awaited), &mut self.replies, out);
     }
 
     /// Has a job open or create the files of an assigned stream. Returns whether that job still runs.
@@ -221,7 +220,7 @@ impl Shard {
         let running = self.hosted(account, stream).and_then(|id| self.streams.get(id));
         let running = running.into_iter().flat_map(|entry| entry.consumers.public());
         let running = running.map(|consumer| consumer.name().to_owned());
-        let dir = paths::consumers(&self.files.stream_dir(account, stream));
+        let dir = self.settings().paths().consumers(account, stream);
         self.files.subdirectories(&dir).chain(running).collect()
     }
 
@@ -249,5 +248,51 @@ impl Shard {
         };
         self.openings.close(StreamKey::new(account, stream), &mut self.jobs, sync);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::responses::AccountLimits;
+    use crate::disk::{Disk, SimDisk};
+    use crate::shard::Settings;
+    use crate::shard::tests::{Bench, settings, tiers};
+    use std::sync::Arc;
+
+    /// Starts a clustered shard, and carries out the assignment of the stream `S` with its job.
+    fn host(disk: &Arc<SimDisk>) -> (Bench, Result<(StreamId, bool), ApiError>) {
+        let settings = Settings { clustered: Some("$SYS".into()), ..settings() };
+        let mut bench =
+            Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+        let config = StreamConfig {
+            name: "S".to_owned(),
+            subjects: ["s".to_owned()].into(),
+            storage: StorageType::File,
+            max_msg_size: -1,
+            ..StreamConfig::default()
+        };
+        let call = |Bench { engine, now, world, .. }: &mut Bench| {
+            engine.host_stream("$G", config.clone(), now.to_date_time(), false, *now, world)
+        };
+        assert!(call(&mut bench).is_pending() && call(&mut bench).is_pending());
+        bench.settle();
+        let Poll::Ready(hosted) = call(&mut bench) else { panic!("its job has ended") };
+        (bench, hosted)
+    }
+
+    #[test]
+    fn a_stream_is_created_once_and_its_unreadable_files_are_not_replaced() {
+        let disk = Arc::new(SimDisk::new(1));
+        let (mut bench, created) = host(&disk);
+        assert!(matches!(created, Ok((_, true))));
+        assert_eq!(bench.request("s", "one"), r#"{"stream":"S","seq":1}"#);
+        bench.engine.stop(bench.now, &mut bench.world);
+        let (mut bench, opened) = host(&disk);
+        assert!(matches!(opened, Ok((_, false))));
+        bench.engine.stop(bench.now, &mut bench.world);
+        disk.remove_file(Path::new("/js/$G/streams/S/meta.sum")).expect("it exists");
+        assert!(host(&disk).1.is_err_and(|error| error.is(ErrorKind::StreamCreate)));
+        assert!(disk.exists(Path::new("/js/$G/streams/S/msgs/1.blk")));
     }
 }

@@ -1,5 +1,7 @@
 //! Making the engine of a consumer. Every consumer is made here: a new one alone or in a cluster, a
 //! recovered one, and the successor of a replica.
+//!
+//! Invariant: the state in a consumer's own store wins over the one that it is given to start with. Only a replica that does not lead takes that as committed.
 
 use crate::config::{ConsumerConfig, StorageType};
 use crate::consumer::store::ConsumerStore;
@@ -29,12 +31,12 @@ pub(crate) struct ConsumerFiles {
 
 impl ConsumerFiles {
     /// Opens or creates the store. It is in memory unless the consumer has files.
-    pub fn open(&self) -> StoreResult<ConsumerStore> {
+    pub(crate) fn open(&self) -> StoreResult<ConsumerStore> {
         open_consumer(&self.directory, self.storage, &self.name, self.created, self.config.clone())
     }
 
     /// The same, and stores the configuration in place of an earlier one.
-    pub fn open_updated(&self) -> StoreResult<ConsumerStore> {
+    pub(crate) fn open_updated(&self) -> StoreResult<ConsumerStore> {
         let mut store = self.open()?;
         store.update_config(self.config.clone())?;
         Ok(store)
@@ -50,15 +52,13 @@ pub(crate) struct ConsumerBuilder {
     visible: StreamSequence,
     stream_is_replicated: bool,
     now: Timestamp,
-    /// It has run before.
-    pub recovering: bool,
-    /// Another server delivers.
-    pub asleep: bool,
+    recovering: bool,
+    asleep: bool,
 }
 
 impl ConsumerBuilder {
     /// Fails if the account is gone.
-    pub fn new(
+    pub(crate) fn new(
         account: &str,
         stream: &Stream,
         (name, created): (&str, DateTime),
@@ -77,9 +77,14 @@ impl ConsumerBuilder {
         })
     }
 
+    /// Sets whether the consumer has run before, and whether another server delivers.
+    pub(crate) fn with_role(self, recovering: bool, asleep: bool) -> ConsumerBuilder {
+        ConsumerBuilder { recovering, asleep, ..self }
+    }
+
     /// Makes a consumer on an open store, which a replica has in memory. It starts with `state`,
     /// unless the store has one.
-    pub fn build(
+    pub(crate) fn build(
         self,
         messages: &mut dyn Store,
         mut store: ConsumerStore,
@@ -95,7 +100,7 @@ impl ConsumerBuilder {
     }
 
     /// The same with the store's own state, and for the real `interest`.
-    pub fn build_with(
+    pub(crate) fn build_with(
         self,
         messages: &mut dyn Store,
         store: ConsumerStore,
@@ -115,5 +120,42 @@ impl ConsumerBuilder {
             stream_is_replicated: self.stream_is_replicated,
         };
         Consumer::new(&mut turn, new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::Bench;
+
+    fn delivered(stream: u64) -> ConsumerState {
+        let mut state = ConsumerState::default();
+        state.delivered.stream = StreamSequence::new(stream);
+        state.ack_floor = state.delivered;
+        state
+    }
+
+    #[test]
+    fn a_given_state_counts_only_for_a_store_without_one() {
+        let mut bench = Bench::new();
+        bench.create("S", "");
+        (0..9).for_each(|_| drop(bench.request("S", "")));
+        let id = bench.engine.hosted("$G", "S").expect("it runs");
+        for (stored, expected) in [(None, 3), (Some(7), 7)] {
+            let mut store =
+                ConsumerStore::in_memory("c", ConsumerConfig::default()).expect("a store");
+            if let Some(stored) = stored {
+                store.force_update(delivered(stored), bench.now).expect("a valid state");
+            }
+            let built = bench.engine.with_stream(id, bench.now, &mut bench.world, |entry, cx| {
+                let builder = ConsumerBuilder::new("$G", &entry.stream, ("c", DateTime::ZERO), cx)?;
+                builder.build(entry.stream.store(), store, Some(delivered(3)))
+            });
+            let consumer = built.expect("it runs").expect("a consumer");
+            assert_eq!(
+                consumer.store().state().expect("it is open").delivered.stream.get(),
+                expected
+            );
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Creating streams.
 //!
 //! Creating a file waits for the file system's journal, which is slow while other streams sync. So a task creates
-//! the files of a new stream. Control has its name and subjects meanwhile, and requests about it wait. For a cluster, see
+//! the files of a new stream. The catalog has its name and subjects meanwhile, and requests about it wait. For a cluster, see
 //! [`Shard::host_stream`].
 
 use crate::api::error::ErrorKind;
@@ -35,12 +35,12 @@ type NewStore = StoreResult<Box<dyn Store>>;
 pub(crate) struct Creations(BTreeMap<StreamKey, Creation>);
 
 impl Creations {
-    pub fn contains(&self, name: &StreamKey) -> bool {
+    pub(crate) fn contains(&self, name: &StreamKey) -> bool {
         self.0.contains_key(name)
     }
 
     /// The names of an account's streams.
-    pub fn of_account<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a String> {
+    pub(crate) fn of_account<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a String> {
         let later = self.0.range(StreamKey::new(account, "")..);
         later.map_while(move |(key, _)| (key.account == account).then_some(&key.name))
     }
@@ -144,13 +144,12 @@ impl Shard {
         now: Timestamp,
         out: &mut dyn Host,
     ) -> Served {
-        let shown = InfoOptions { versions: true, did_create: true, ..InfoOptions::default() };
         let (entry, cx) = self.split(id, now, out);
-        let info = entry.ok_or(ErrorKind::StreamNotFound)?.stream_info(shown, &cx);
+        let info = entry.ok_or(ErrorKind::StreamNotFound)?.stream_info(InfoOptions::CREATED, &cx);
         Ok(Some(request.response(info).once_durable(Some(SyncTarget::Stream))))
     }
 
-    /// A function that creates the store of a stream that control has recorded, on any thread.
+    /// A function that creates the store of a stream that the catalog has recorded, on any thread.
     ///
     /// A replica's store is synced at once, because its next sync may be minutes away. Until then its
     /// metadata has no name that a Go server reads, and a power loss may take its directory, with the
@@ -261,5 +260,113 @@ impl Shard {
             start(entry, cx);
         });
         id
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::durable_changes::bench;
+    use crate::shard::tests::sharding::{SHARDS, Server, names};
+    use crate::shard::tests::*;
+
+    #[test]
+    fn jobs_create_the_files_of_streams_and_consumers() {
+        let mut watched = Watched::new();
+        let consumer = r#"{"stream_name":"S","config":{"durable_name":"c"}}"#;
+        for (call, body) in
+            [("STREAM.CREATE.S", r#"{"name":"S"}"#), ("CONSUMER.CREATE.S.c", consumer)]
+        {
+            let work = watched.under_lock(|watched| watched.ask(call, body));
+            assert_eq!(work.calls, 0, "{call}");
+        }
+        assert!(!watched.bench.got("answer").concat().contains("error"));
+        assert!(watched.disk.exists("/js/$G/streams/S/obs/c/meta.inf".as_ref()));
+    }
+
+    #[test]
+    fn requests_about_a_stream_wait_in_order_while_its_files_are_created() {
+        let mut watched = Watched::new();
+        let long =
+            format!(r#"{{"name":"S"{}}}"#, " ".repeat(crate::shard::api::dispatch::LONG_BODY));
+        let requests = [
+            ("STREAM.CREATE.S", long.as_str(), 0),
+            ("STREAM.CREATE.S", long.as_str(), 0),
+            ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
+            ("STREAM.CREATE.U", r#"{"name":"U","subjects":["T"]}"#, 10065),
+            ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
+            ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":1}"#, 10058),
+            ("STREAM.DELETE.T", "", 0),
+            ("STREAM.INFO.T", "", 10059),
+            ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":2}"#, 0),
+            ("STREAM.UPDATE.T", r#"{"name":"T","max_msgs":3}"#, 0),
+        ];
+        for (n, (call, body, _)) in requests.iter().enumerate() {
+            watched.bench.publish_in("$G", &format!("$JS.API.{call}"), &format!("r{n}"), "", body);
+        }
+        watched.settle();
+        for (n, (call, _, expected)) in requests.iter().enumerate() {
+            let responses = watched.bench.got(&format!("r{n}"));
+            let codes =
+                responses.iter().map(|json| code(&serde_json::from_str(json).expect("JSON")));
+            assert_eq!(codes.collect::<Vec<_>>(), [*expected], "{n}: {call}");
+        }
+        assert_eq!(watched.bench.api("STREAM.INFO.T", "")["config"]["max_msgs"], 3);
+        assert_eq!(watched.bench.engine.backlog.bytes(), 0);
+        assert!(!watched.bench.engine.backlog.has_names());
+    }
+
+    /// Power is lost at every call of a creation. Whatever it leaves, the same can be created after it,
+    /// and is there after the next loss.
+    #[test]
+    fn a_creation_that_was_cut_short_can_be_repeated() {
+        let create = |bench: &mut Bench| {
+            let stream = bench.create("N", r#","subjects":["n"]"#);
+            let consumer = bench.consumer("N", "d", r#","deliver_policy":"new""#);
+            [stream, consumer].iter().all(|response| response["error"].is_null())
+        };
+        for number in 0.. {
+            let disk = Arc::new(SimDisk::new(number));
+            let mut bench = bench(&disk);
+            disk.set_fault(disk.calls() + number, crate::disk::Fault::Crash);
+            bench.publish_in("$G", "$JS.API.STREAM.CREATE.N", "", "", r#"{"name":"N"}"#);
+            bench.settle();
+            let body = r#"{"stream_name":"N","config":{"durable_name":"d"}}"#;
+            bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.N.d", "", "", body);
+            bench.settle();
+            let is_over = !disk.is_crashed();
+            drop(bench);
+            disk.power_loss();
+            let mut bench = Bench::on(disk.clone());
+            if bench.api("STREAM.INFO.N", "")["error"].is_null() {
+                bench.api("STREAM.DELETE.N", "");
+            }
+            assert!(create(&mut bench), "call {number}: {:?}", bench.world.log);
+            drop(bench);
+            disk.power_loss();
+            let mut bench = Bench::on(disk);
+            let found = bench.api("STREAM.INFO.N", "");
+            assert_eq!(found["config"]["subjects"][0], "n", "call {number}: {found}");
+            assert_eq!(bench.api("CONSUMER.INFO.N.d", "")["name"], "d", "call {number}");
+            if is_over {
+                assert!(number > 10, "nothing is written");
+                return;
+            }
+        }
+    }
+
+    #[test]
+    fn a_creation_that_fails_frees_its_subjects_and_its_reservation() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut server = Server::with(SHARDS, disk.clone(), &settings(), AccountLimits::UNLIMITED);
+        let [a, b, _] = names();
+        let streams = std::path::Path::new("/js/$G/streams");
+        disk.create_dir_all(streams).expect("a directory");
+        let in_the_way = disk.write_atomic(&streams.join(&a), b"", crate::disk::Durability::Synced);
+        in_the_way.expect("a file");
+        let rest = r#","subjects":["x"],"max_bytes":1000"#;
+        assert_eq!(server.create(&a, rest), 10049);
+        assert_eq!(server.reserved(), 0);
+        assert_eq!(server.create(&b, rest), 0);
     }
 }

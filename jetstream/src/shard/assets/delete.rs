@@ -2,6 +2,8 @@
 //!
 //! A stream may have very many consumers, so they leave in steps. Meanwhile the stream is suspended: it stores,
 //! delivers and removes nothing, so no message is removed because the consumer that needs it has left already.
+//!
+//! Invariant: a stream leaves the shard after its last consumer, and frees its name and subjects only then.
 
 use crate::api::error::ErrorKind;
 use crate::shard::api::request::ApiResult;
@@ -164,5 +166,95 @@ impl Shard {
         entry.add_usage(-entry.used_bytes, &self.context(now, out));
         entry.close(closing);
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::deletion::{CONSUMERS, MAX_STEPS, crowded};
+    use crate::shard::tests::*;
+
+    #[test]
+    fn a_stream_with_many_consumers_is_deleted_in_short_turns() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = crowded(&disk);
+        bench.world.listeners.push("$JS.EVENT.ADVISORY.*.DELETED.>".to_owned());
+        let longest = bench.longest_turn("$JS.API.STREAM.DELETE.s", "", "");
+        assert!(longest <= MAX_STEPS, "{longest} steps in one turn");
+        assert_eq!(bench.json_to("_INBOX.costs")[0]["success"], true);
+        let told: Vec<&str> = bench
+            .world
+            .sent
+            .iter()
+            .map(|(to, ..)| &**to)
+            .filter(|to| to.contains("DELETED"))
+            .collect();
+        assert_eq!(told.len(), CONSUMERS + 1);
+        assert_eq!(told.last(), Some(&"$JS.EVENT.ADVISORY.STREAM.DELETED.s"));
+        assert!(bench.world.subscriptions.iter().all(|(.., target)| *target == Target::Api));
+        assert!(!disk.exists(&settings().paths().account("$G")));
+        bench.engine.check_invariants();
+    }
+
+    /// They used to be dropped with the stream.
+    #[test]
+    fn requests_that_wait_behind_a_deletion_are_answered_in_order() {
+        let mut bench = crowded(&Arc::new(SimDisk::new(1)));
+        bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
+        bench.publish_in("$G", "s", "lost", "", "x");
+        bench.publish_in("$G", "$JS.API.STREAM.CREATE.s", "created", "", r#"{"name":"s"}"#);
+        for _ in 0..20 {
+            bench.publish_in("$G", "$JS.API.STREAM.INFO.s", "info", "", "");
+        }
+        bench.settle();
+        assert_eq!(bench.json_to("deleted")[0]["success"], true);
+        assert_eq!(bench.json_to("created")[0]["did_create"], true);
+        let infos = bench.json_to("info");
+        assert_eq!(infos.iter().filter(|info| info["state"]["consumer_count"] == 0).count(), 20);
+        assert!(bench.sent_to("lost").is_empty());
+        assert_eq!((bench.engine.backlog.queue_count(), bench.engine.backlog.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn a_deletion_fails_if_its_stream_is_unloaded_first() {
+        let mut bench = crowded(&Arc::new(SimDisk::new(1)));
+        bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
+        bench.engine.remove_account("$G", bench.now, &mut bench.world);
+        bench.settle();
+        assert_eq!(code(&bench.json_to("deleted")[0]), 10059);
+    }
+
+    #[test]
+    fn a_deletion_that_is_cut_short_leaves_the_stream_whole() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = crowded(&disk);
+        bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
+        bench.engine.work(bench.now, &mut bench.world);
+        bench.engine.commit(bench.now, &mut bench.world);
+        assert!(bench.sent_to("deleted").is_empty());
+        drop(bench);
+        disk.power_loss();
+        let state = &Bench::on(disk).api("STREAM.INFO.s", "")["state"];
+        assert_eq!((&state["messages"], &state["consumer_count"]), (&1.into(), &CONSUMERS.into()));
+    }
+
+    /// The second deletion used to remove the hidden files of the first one itself.
+    #[test]
+    fn a_stream_is_deleted_again_before_its_old_files_are_gone() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        for _ in 0..3 {
+            bench.publish_in("$G", "$JS.API.STREAM.CREATE.s", "", "", r#"{"name":"s"}"#);
+            bench.create_files();
+            bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
+        }
+        let streams = settings().paths().streams("$G");
+        assert_eq!(disk.list(&streams).expect("there").len(), 3);
+        bench.settle();
+        assert_eq!(
+            bench.json_to("deleted").iter().filter(|json| json["success"] == true).count(),
+            3
+        );
+        assert!(!disk.exists(&streams));
     }
 }

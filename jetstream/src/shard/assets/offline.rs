@@ -71,12 +71,12 @@ pub(crate) fn consumer_reason(json: &[u8], meta: &ConsumerMeta) -> Option<String
 }
 
 impl OfflineStream {
-    pub fn error(&self) -> ApiError {
+    pub(crate) fn error(&self) -> ApiError {
         ErrorKind::StreamOfflineReason.with(&self.reason)
     }
 
     /// Replies to a command for this stream or one of its consumers, except a deletion.
-    pub fn serve(&self, request: &Request<'_>, command: Command) -> Served {
+    pub(crate) fn serve(&self, request: &Request<'_>, command: Command) -> Served {
         let failure = |kind: ErrorKind| Ok(Some(request.failure(kind.with(STREAM_CLOSED))));
         // Consumers that are offline only because of their stream are not shown.
         let listed = self
@@ -112,35 +112,35 @@ impl OfflineStream {
 pub(crate) struct OfflineStreams(BTreeMap<StreamKey, OfflineStream>);
 
 impl OfflineStreams {
-    pub fn insert(&mut self, account: &str, stream: OfflineStream, catalog: &Catalog) {
+    pub(crate) fn insert(&mut self, account: &str, stream: OfflineStream, catalog: &Catalog) {
         catalog.assignments().assign_offline(account, &stream.config);
         self.0.insert(StreamKey::new(account, &stream.config.name), stream);
     }
 
-    pub fn get(&self, account: &str, name: &str) -> Option<&OfflineStream> {
+    pub(crate) fn get(&self, account: &str, name: &str) -> Option<&OfflineStream> {
         if self.0.is_empty() { None } else { self.0.get(&StreamKey::new(account, name)) }
     }
 
-    pub fn contains(&self, account: &str, name: &str) -> bool {
+    pub(crate) fn contains(&self, account: &str, name: &str) -> bool {
         self.get(account, name).is_some()
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &StreamKey> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &StreamKey> {
         self.0.keys()
     }
 
     /// By name.
-    pub fn of_account(&self, account: &str) -> impl Iterator<Item = &OfflineStream> {
+    pub(crate) fn of_account(&self, account: &str) -> impl Iterator<Item = &OfflineStream> {
         let later = self.0.range(StreamKey::new(account, "")..);
         later.map_while(move |(key, stream)| (key.account == account).then_some(stream))
     }
 
     /// The caller unassigns the stream, once its directory is hidden.
-    pub fn remove(&mut self, account: &str, name: &str) -> Option<OfflineStream> {
+    pub(crate) fn remove(&mut self, account: &str, name: &str) -> Option<OfflineStream> {
         self.0.remove(&StreamKey::new(account, name))
     }
 
-    pub fn remove_account(&mut self, account: &str, catalog: &Catalog) {
+    pub(crate) fn remove_account(&mut self, account: &str, catalog: &Catalog) {
         self.of_account(account)
             .for_each(|it| catalog.assignments().unassign(account, &it.config.name));
         self.0.retain(|key, _| key.account != account);
@@ -148,7 +148,7 @@ impl OfflineStreams {
 
     /// Deletes the consumer that `call` names, and returns the directory that must be synced. If that
     /// consumer kept its stream offline, the stream runs again after the next start.
-    pub fn remove_consumer(
+    pub(crate) fn remove_consumer(
         &mut self,
         account: &str,
         call: &Call<'_>,
@@ -176,7 +176,7 @@ pub(crate) struct MixedPage<Id = StreamId> {
 
 impl<Id> MixedPage<Id> {
     /// Takes a page from a sorted list.
-    pub fn of(all: Listed<Id>, offset: i64, limit: usize) -> MixedPage<Id> {
+    pub(crate) fn of(all: Listed<Id>, offset: i64, limit: usize) -> MixedPage<Id> {
         let (page, _) = Page::of(&all, offset, limit);
         let mut mixed =
             MixedPage { page, online: Vec::new(), missing: Vec::new(), offline: BTreeMap::new() };

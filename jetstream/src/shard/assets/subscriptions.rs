@@ -38,7 +38,7 @@ pub(crate) struct Subscriptions {
 }
 
 impl Subscriptions {
-    pub fn new(id: StreamId, stream: StreamKey) -> Subscriptions {
+    pub(crate) fn new(id: StreamId, stream: StreamKey) -> Subscriptions {
         let (subjects, direct, sources) = Default::default();
         Subscriptions { id, stream, subjects, changes: None, direct, sources, takes_acks: false }
     }
@@ -48,12 +48,12 @@ impl Subscriptions {
     }
 
     /// Whether subscriptions are still to be made or ended.
-    pub fn is_changing(&self) -> bool {
+    pub(crate) fn is_changing(&self) -> bool {
         self.changes.is_some()
     }
 
     /// Follows the stream's configuration and role. [`Subscriptions::apply_changes`] must follow.
-    pub fn update(&mut self, stream: &Stream, cx: &mut ShardContext<'_>) {
+    pub(crate) fn update(&mut self, stream: &Stream, cx: &mut ShardContext<'_>) {
         let config = stream.config();
         // In a cluster, rate limits follow the assignments, which every server has.
         if cx.settings.clustered.is_none() {
@@ -70,7 +70,7 @@ impl Subscriptions {
     }
 
     /// Applies a bounded number of the changes of subjects.
-    pub fn apply_changes(&mut self, cx: &mut ShardContext<'_>) {
+    pub(crate) fn apply_changes(&mut self, cx: &mut ShardContext<'_>) {
         let Some(changes) = &mut self.changes else { return };
         let (owner, target) = (&self.stream.account, Target::Publish(self.id));
         let key = GlobalStreamId::new(cx.shard, self.id);
@@ -91,7 +91,7 @@ impl Subscriptions {
     }
 
     /// Subscribes to direct gets as the configuration says. A replica serves them only while it is current.
-    pub fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
+    pub(crate) fn update_direct(&mut self, stream: &Stream, out: &mut dyn Host) {
         let (config, is_current) = (stream.config(), stream.replica_status().is_current);
         let own = config.allow_direct.then_some(self.stream.name.as_str());
         // The leader of a mirror waits until it has caught up with the origin.
@@ -105,7 +105,7 @@ impl Subscriptions {
     }
 
     /// Lets a mirror that has caught up serve direct gets for its origin too.
-    pub fn serve_origin_gets(&mut self, config: &StreamConfig, out: &mut dyn Host) {
+    pub(crate) fn serve_origin_gets(&mut self, config: &StreamConfig, out: &mut dyn Host) {
         if let Some(origin) = origin_of(config) {
             self.add_direct(direct_subjects(origin, self.id), out);
         }
@@ -120,11 +120,16 @@ impl Subscriptions {
         }
     }
 
-    pub fn has_source(&self, source: SubscriptionId) -> bool {
+    pub(crate) fn has_source(&self, source: SubscriptionId) -> bool {
         self.sources.contains(&source)
     }
 
-    pub fn add_source(&mut self, source: SubscriptionId, subject: &[u8], out: &mut dyn Host) {
+    pub(crate) fn add_source(
+        &mut self,
+        source: SubscriptionId,
+        subject: &[u8],
+        out: &mut dyn Host,
+    ) {
         self.sources.insert(source);
         self.subscribe(
             &String::from_utf8_lossy(subject),
@@ -134,13 +139,13 @@ impl Subscriptions {
         );
     }
 
-    pub fn remove_source(&mut self, source: SubscriptionId, out: &mut dyn Host) {
+    pub(crate) fn remove_source(&mut self, source: SubscriptionId, out: &mut dyn Host) {
         self.sources.remove(&source);
         out.unsubscribe_all(Target::Source(self.id, source));
     }
 
     /// Subscribes to a consumer's acknowledgements, flow control and pull requests.
-    pub fn add_consumer(
+    pub(crate) fn add_consumer(
         &mut self,
         id: ConsumerId,
         name: &str,
@@ -169,7 +174,7 @@ impl Subscriptions {
     }
 
     /// Ends the subscriptions of a consumer, and the watch of its deliver subject.
-    pub fn remove_consumer(&self, id: ConsumerId, out: &mut dyn Host) {
+    pub(crate) fn remove_consumer(&self, id: ConsumerId, out: &mut dyn Host) {
         for target in [Target::Ack, Target::FlowControl, Target::Next, Target::DeadLetter] {
             out.unsubscribe_all(target(id));
         }
@@ -177,14 +182,18 @@ impl Subscriptions {
     }
 
     /// Ends the subscription that the consumers have shared, now that none is left.
-    pub fn end_acks(&mut self, out: &mut dyn Host) {
+    pub(crate) fn end_acks(&mut self, out: &mut dyn Host) {
         if std::mem::take(&mut self.takes_acks) {
             out.unsubscribe_all(Target::StreamAck(self.id));
         }
     }
 
     /// Ends the subscriptions of the stream and its consumers.
-    pub fn end(&self, consumers: impl Iterator<Item = ConsumerId>, cx: &mut ShardContext<'_>) {
+    pub(crate) fn end(
+        &self,
+        consumers: impl Iterator<Item = ConsumerId>,
+        cx: &mut ShardContext<'_>,
+    ) {
         if cx.settings.clustered.is_none() {
             cx.out.limit_rate(&self.stream.account, &self.stream.name, None);
         }
@@ -199,7 +208,7 @@ impl Subscriptions {
     }
 
     /// The steps that remove the subjects of a deleted stream from the catalog's index.
-    pub fn forget_subjects(&self) -> NextStep {
+    pub(crate) fn forget_subjects(&self) -> NextStep {
         let (id, account) = (self.id, self.stream.account.clone());
         let subjects = self.subjects.clone();
         let mut left = subjects.len();

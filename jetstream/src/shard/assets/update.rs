@@ -1,4 +1,6 @@
 //! Giving a stream's store a new configuration, alone or in a cluster.
+//!
+//! Invariant: the store of a replica keeps its [`Limits`] until an entry of its log changes them.
 
 use crate::config::StreamConfig;
 use crate::store::Store;
@@ -8,30 +10,57 @@ use crate::stream::Stream;
 use crate::util::time::Timestamp;
 
 /// A new configuration, and the outcome of storing it. The stream adopts it even after an error.
-pub(crate) struct Updated {
-    pub config: StreamConfig,
-    pub stored: StoreResult<()>,
+pub(crate) type Updated = (StreamConfig, StoreResult<()>);
+
+/// A stream's new configuration on its way to the store.
+pub(crate) struct StreamUpdate {
+    config: StreamConfig,
+    limits: Limits,
+    follows_log: bool,
+    expires_first: bool,
 }
 
-/// The work that stores a configuration, on any thread. The store of a replica that `follows_log`
-/// keeps its [`Limits`] until an entry changes them.
-pub(crate) fn store_config(
-    stream: &Stream,
-    config: StreamConfig,
-    follows_log: bool,
-    now: Timestamp,
-) -> impl FnOnce(&mut dyn Store) -> Updated + Send + use<> {
-    let limits = if follows_log { stream.limits_in_force() } else { Limits::of(&config) };
-    let wanted = limits.applied_to(&config);
-    let expires_first = follows_log && stream.leads() && raises_age(stream.config(), &config);
-    let update = move |store: &mut dyn Store| {
-        if expires_first {
-            // An update expires what is due, which a follower's timer may have done already.
-            store.update_config(store.config().clone(), now)?;
+impl StreamUpdate {
+    /// A replica that stays one `follows_log`.
+    pub(crate) fn new(stream: &Stream, config: StreamConfig, follows_log: bool) -> StreamUpdate {
+        let limits = if follows_log { stream.limits_in_force() } else { Limits::of(&config) };
+        let expires_first = follows_log && stream.leads() && raises_age(stream.config(), &config);
+        StreamUpdate { config, limits, follows_log, expires_first }
+    }
+
+    /// Stores it, on any thread.
+    pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> Updated {
+        let mut update = || {
+            if self.expires_first {
+                // An update expires what is due, which a follower's timer may have done already.
+                store.update_config(store.config().clone(), now)?;
+            }
+            store.update_config(self.limits.applied_to(&self.config), now)?;
+            // A replica may not sync for minutes, and recovery expires by the age that it finds.
+            if self.follows_log { store.sync().map(drop) } else { Ok(()) }
+        };
+        let stored = update();
+        (self.config, stored)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::Bench;
+
+    #[test]
+    fn only_a_store_that_follows_a_log_keeps_its_limits() {
+        for (follows_log, expected) in [(true, 5), (false, 2)] {
+            let mut bench = Bench::new();
+            bench.create("S", r#","max_msgs":5"#);
+            let (id, now) = (bench.engine.hosted("$G", "S").expect("it runs"), bench.now);
+            let stream = bench.engine.replica(id).expect("it runs");
+            let config = StreamConfig { max_msgs: 2, ..stream.config().clone() };
+            let (config, stored) =
+                StreamUpdate::new(stream, config, follows_log).store(stream.store(), now);
+            assert_eq!((config.max_msgs, stored), (2, Ok(())));
+            assert_eq!(stream.store().config().max_msgs, expected);
         }
-        store.update_config(wanted, now)?;
-        // A replica may not sync for minutes, and recovery expires by the age that it finds.
-        if follows_log { store.sync().map(drop) } else { Ok(()) }
-    };
-    move |store| Updated { config, stored: update(store) }
+    }
 }

@@ -18,8 +18,7 @@ use crate::shard::api::info::InfoOptions;
 use crate::shard::api::request::{ApiResult, Request, Served};
 use crate::shard::assets::create::NewStream;
 use crate::shard::catalog::{Assignments, Scope, check_replicas};
-use crate::shard::recovery::files::Opened;
-use crate::shard::recovery::paths;
+use crate::shard::recovery::opened::Opened;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
 use crate::shard::timers::Asset;
@@ -58,15 +57,15 @@ pub(crate) struct Restores(BTreeMap<RestoreId, Box<Restoring>>);
 
 impl Restores {
     /// Whether a restored stream of that name is being moved into place.
-    pub fn is_being_placed(&self, account: &str, name: &str) -> bool {
+    pub(crate) fn is_being_placed(&self, account: &str, name: &str) -> bool {
         self.0.values().any(|it| it.is_placed && it.account == account && it.config.name == name)
     }
 
-    pub fn targets(&self) -> impl Iterator<Item = Target> {
+    pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
         self.0.keys().copied().map(Target::Restore)
     }
 
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         self.0.values_mut().for_each(|it| step.shift([&mut it.deadline, &mut it.started]));
     }
 }
@@ -330,8 +329,7 @@ impl Shard {
         );
         let id = self.next_id(RestoreId::new);
         let unique = self.random.id();
-        let dir =
-            paths::snapshots(&self.settings().store_dir, account).join(format!("snap-{unique}"));
+        let dir = self.settings().paths().snapshots(account).join(format!("snap-{unique}"));
         let unpacker = Some(Unpacker::new(self.context(now, out).plan(account, &config, &dir)));
         let deliver_subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{unique}");
         out.subscribe(account, ClientId::API, &deliver_subject, None, Target::Restore(id));
@@ -524,7 +522,7 @@ impl Shard {
             let reply = restoring.chunks.pop_front().map(|(reply, _)| reply).unwrap_or_default();
             let info = self.with_stream(stream, now, out, |entry, cx| {
                 entry.begin_stream(cx);
-                entry.stream_info(InfoOptions { versions: true, ..InfoOptions::default() }, cx)
+                entry.stream_info(InfoOptions::RESTORED, cx)
             });
             self.with_restore(restore, now, out, |it, cx| it.end(&reply, Ok(info), cx));
             return;
@@ -554,7 +552,7 @@ impl ShardContext<'_> {
 
     /// Removes the leftovers of an account's interrupted restores.
     pub(crate) fn remove_unpacked(&mut self, account: &str) {
-        let dir = paths::snapshots(&self.settings.store_dir, account);
+        let dir = self.settings.paths().snapshots(account);
         for entry in self.files.disk().list(&dir).unwrap_or_default() {
             self.remove_temporary(account, dir.join(entry.name));
         }
@@ -575,5 +573,130 @@ impl ShardContext<'_> {
             room_for_files,
             claim: Claim::new(self.catalog.usage.clone(), &usage, config),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::transfers::leftovers;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn restore_requests_are_checked() {
+        let mut bench = Bench::new();
+        bench.create("S", "");
+        for (stream, body, expected) in [
+            ("R", "", 10003),
+            ("R", "{", 10025),
+            ("R", r#"{"config":{"name":"X"}}"#, 10056),
+            ("R/x", r#"{"config":{"name":"R/x"}}"#, 10128),
+            ("R", r#"{"config":{"name":"R","max_age":-1}}"#, 10052),
+            ("R", r#"{"config":{"name":"R","num_replicas":6}}"#, 10052),
+            ("S", r#"{"config":{"name":"S"}}"#, 10130),
+            ("R", r#"{"config":{"name":"R"},"state":{"messages":-1}}"#, 10025),
+            ("R", r#"{"config":{"name":"R"},"state":{"subjects":{"a":"b"}}}"#, 10025),
+        ] {
+            let response = bench.api(&format!("STREAM.RESTORE.{stream}"), body);
+            assert_eq!(code(&response), expected, "{stream} {body}: {response}");
+            assert_eq!(response["deliver_subject"], "");
+        }
+        let state =
+            r#"{"messages":1,"first_ts":"2024-01-01T00:00:00Z","subjects":{"a":1},"lost":null}"#;
+        bench.start_restore("R", &format!(r#"{{"config":{{}},"state":{state}}}"#));
+    }
+
+    #[test]
+    fn interrupted_restores_leave_nothing() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.with_data();
+        let (_, archive) = bench.snapshot("S", "");
+        bench.api("STREAM.DELETE.S", "");
+        let config = r#"{"config":{"name":"S"}}"#;
+        // No more chunks come, after so many that some of it is unpacked.
+        bench.create("L", "");
+        let mut random = 1u64;
+        for _ in 0..300 {
+            let mut body = String::new();
+            while body.len() < 8_000 {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                body.push_str(&format!("{:x}", random >> 16));
+            }
+            bench.request("L", &body);
+        }
+        let (_, large) = bench.snapshot("L", "");
+        bench.api("STREAM.DELETE.L", "");
+        let to = bench.start_restore("L", r#"{"config":{"name":"L"}}"#);
+        assert_eq!(bench.chunk(&to, &large[..large.len() - 1]), "");
+        assert_eq!(leftovers(&disk), 1);
+        assert!(bench.engine.check_health("", "", "").is_ok(), "it is no stream yet");
+        bench.after(6);
+        assert_eq!(leftovers(&disk), 0);
+        let log = "restore for stream '$G > L' is stalled";
+        assert!(bench.world.log.iter().any(|line| line == log));
+        // A chunk without a reply subject.
+        let to = bench.start_restore("S", config);
+        bench.chunk(&to, &archive[..2000]);
+        bench.publish_in("$G", &to, "", "", &archive[2000..]);
+        assert_eq!(leftovers(&disk), 0);
+        // It ends too early.
+        let to = bench.start_restore("S", config);
+        bench.chunk(&to, &archive[..2000]);
+        let response = bench.chunk(&to, b"");
+        assert!(response.contains("\"err_code\":10062"), "{response}");
+        // It is damaged.
+        let mut damaged = archive.clone();
+        damaged[30] ^= 0x55;
+        let response = bench.restore("S", config, &damaged);
+        assert_eq!(code(&response), 10062, "{response}");
+        assert_eq!(leftovers(&disk), 0);
+        // The server stops.
+        let to = bench.start_restore("L", r#"{"config":{"name":"L"}}"#);
+        bench.chunk(&to, &large[..large.len() - 1]);
+        assert_eq!(leftovers(&disk), 1);
+        drop(bench);
+        let mut bench = Bench::on(disk.clone());
+        assert_eq!(leftovers(&disk), 0);
+        assert_eq!(bench.api("STREAM.NAMES", "")["total"], 0);
+        assert_eq!(code(&bench.restore("S", config, &archive)), 0);
+    }
+
+    #[test]
+    fn restored_streams_keep_to_the_limits_of_their_account() {
+        let limits =
+            AccountLimits { max_storage: 3000, max_streams: 1, ..AccountLimits::UNLIMITED };
+        let mut source = Bench::new();
+        source.with_data();
+        let (_, archive) = source.snapshot("S", "");
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::with(disk.clone(), settings(), &[("$G", tiers(limits))]);
+        let response = bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive);
+        assert_eq!(code(&response), 10047, "{response}");
+        assert_eq!(leftovers(&disk), 0);
+        let response = bench.api("STREAM.RESTORE.S", r#"{"config":{"name":"S","max_bytes":4000}}"#);
+        assert_eq!(code(&response), 10047);
+        bench.create("T", "");
+        assert_eq!(code(&bench.api("STREAM.RESTORE.S", r#"{"config":{"name":"S"}}"#)), 10027);
+    }
+
+    #[test]
+    fn a_stream_made_meanwhile_keeps_its_place() {
+        let mut bench = Bench::new();
+        bench.with_data();
+        let (_, archive) = bench.snapshot("S", "");
+        bench.api("STREAM.DELETE.S", "");
+        let to = bench.start_restore("S", r#"{"config":{"name":"S","subjects":["s.*"]}}"#);
+        bench.chunk(&to, &archive);
+        bench.create("S", "");
+        let response: Value = serde_json::from_str(&bench.chunk(&to, b"")).expect("JSON");
+        assert_eq!(code(&response), 10130);
+        assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 0);
+        bench.api("STREAM.DELETE.S", "");
+        let to = bench.start_restore("S", r#"{"config":{"name":"S","subjects":["s.*"]}}"#);
+        bench.chunk(&to, &archive);
+        bench.create("T", r#","subjects":["s.1"]"#);
+        let response: Value = serde_json::from_str(&bench.chunk(&to, b"")).expect("JSON");
+        assert_eq!(code(&response), 10065);
+        assert_eq!(bench.api("STREAM.NAMES", "")["streams"], serde_json::json!(["T"]));
     }
 }

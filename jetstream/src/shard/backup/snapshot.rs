@@ -20,7 +20,6 @@ use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
 use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
 use crate::shard::catalog::AccountCounters;
-use crate::shard::recovery::paths;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{Progress, Runnable, steps};
 use crate::shard::timers::Asset;
@@ -154,11 +153,11 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    pub fn targets(&self) -> impl Iterator<Item = Target> {
+    pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
         self.by_id.keys().copied().map(Target::SnapshotAck)
     }
 
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         for snapshot in self.by_id.values_mut() {
             step.shift([&mut snapshot.started].into_iter().chain(&mut snapshot.deadline));
         }
@@ -562,8 +561,8 @@ fn take_archive(
         consumers.add_remote(entry.consumers.remote());
     }
     let (config, created) = (entry.stream.config().clone(), entry.stream.created());
-    let dir = paths::snapshots(&cx.settings.store_dir, request.account)
-        .join(format!("backup-{}", cx.random.id()));
+    let dir =
+        cx.settings.paths().snapshots(request.account).join(format!("backup-{}", cx.random.id()));
     let check_messages = requested.check_messages;
     let take = move |store: &mut dyn Store| match consumers {
         Captured::Tar(entries) => {

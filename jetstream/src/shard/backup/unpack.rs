@@ -2,6 +2,8 @@
 //!
 //! The stream is built with the requested configuration, in its own directory beside the account's streams unless it is
 //! a memory stream. The engine does not know it until it is complete: nothing is delivered, scheduled or expired.
+//!
+//! Invariant: until it is placed, an archive writes only in its own directory, and within the room of its [`Plan`].
 
 use crate::api::error::{ApiError, ErrorKind};
 use crate::api::level;
@@ -20,7 +22,6 @@ use crate::shard::accounts::usage;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::recovery::files::{Files, open_consumer};
-use crate::shard::recovery::paths;
 use crate::store::error::StoreResult;
 use crate::store::file::FileStore;
 use crate::store::file::compression::StreamDecoder;
@@ -102,12 +103,12 @@ pub(crate) struct Placed {
 }
 
 impl Unpacker {
-    pub fn new(plan: Plan) -> Unpacker {
+    pub(crate) fn new(plan: Plan) -> Unpacker {
         Unpacker { plan, form: Form::Unknown(StreamDecoder::default(), Vec::new()) }
     }
 
     /// Takes a chunk. The caller must then call [`Unpacker::unpack`] until it returns false.
-    pub fn feed(&mut self, chunk: &[u8]) {
+    pub(crate) fn feed(&mut self, chunk: &[u8]) {
         match &mut self.form {
             Form::Unknown(decoder, _) => decoder.feed(chunk),
             Form::Files(files) => files.feed(chunk),
@@ -116,7 +117,7 @@ impl Unpacker {
     }
 
     /// Unpacks a part of what has arrived; false when there is nothing more to unpack.
-    pub fn unpack(&mut self, now: Timestamp) -> Result<bool, ApiError> {
+    pub(crate) fn unpack(&mut self, now: Timestamp) -> Result<bool, ApiError> {
         match &mut self.form {
             Form::Unknown(decoder, content) => {
                 let Some(more) = decoder.next_chunk().map_err(failed)? else { return Ok(false) };
@@ -137,7 +138,7 @@ impl Unpacker {
     }
 
     /// Ends the input.
-    pub fn finish(self, now: Timestamp) -> Result<Complete, ApiError> {
+    pub(crate) fn finish(self, now: Timestamp) -> Result<Complete, ApiError> {
         let Unpacker { plan, form } = self;
         match form {
             Form::Unknown(_, content) if content.is_empty() => Err(failed("EOF")),
@@ -460,7 +461,7 @@ struct Refused(&'static str, String);
 impl Complete {
     /// Moves the stream into place, and opens it with the current configuration. `created` replaces the archive's time
     /// of creation.
-    pub fn place(
+    pub(crate) fn place(
         self,
         config: &StreamConfig,
         created: Option<DateTime>,
@@ -483,7 +484,7 @@ impl Complete {
             let (store, claim) = (update(Box::new(store)).map_err(failed)?, plan.claim);
             return Ok(Placed { store, meta, consumers, consumers_in_memory, claim });
         }
-        let place = paths::stream(&plan.files.settings().store_dir, account, &config.name);
+        let place = plan.files.settings().paths().stream(account, &config.name);
         let opened = files.move_in(&plan.dir, &place).map_err(failed).and_then(|()| {
             files.restored_store(account, config, &meta, now).and_then(update).map_err(failed)
         });
@@ -560,5 +561,93 @@ impl Files {
         files.delete()?;
         memory.report_anew();
         Ok(Box::new(memory))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::transfers::leftovers;
+    use crate::shard::tests::*;
+    use crate::store::file::archive::{ArchiveWriter, Entry};
+    use crate::store::file::compression::StreamEncoder;
+
+    /// Restores the stream `S` from an archive of its metadata and these files.
+    fn restore_files(bench: &mut Bench, files: &[(&str, &str)]) -> Value {
+        let meta = ("meta.inf", r#"{"Created":"2020-01-01T00:00:00Z","name":"S"}"#);
+        let (mut writer, mut tar) = (ArchiveWriter::new(Timestamp::from_seconds(1)), Vec::new());
+        for (name, content) in [meta].iter().chain(files) {
+            writer.entry(&Entry { name, content: content.as_bytes() }, &mut tar);
+        }
+        writer.finish(&mut tar);
+        let (mut encoder, mut archive) = (StreamEncoder::default(), Vec::new());
+        encoder.write(&tar, &mut archive);
+        encoder.finish(&mut archive);
+        bench.restore("S", r#"{"config":{"name":"S"},"state":{}}"#, &archive)
+    }
+
+    #[test]
+    fn archives_that_lead_out_of_their_directory_are_refused() {
+        let disk = Arc::new(SimDisk::new(1));
+        for name in ["../fail1.txt", "/fail2.txt", "msgs/../../fail3.txt"] {
+            let mut bench = Bench::on(disk.clone());
+            let (mut tar, mut archive) = (Vec::new(), Vec::new());
+            let mut writer = ArchiveWriter::new(bench.now);
+            writer.entry(&Entry { name, content: b"x" }, &mut tar);
+            writer.finish(&mut tar);
+            let mut encoder = StreamEncoder::default();
+            encoder.write(&tar, &mut archive);
+            encoder.finish(&mut archive);
+            let response = bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive);
+            let text = "restore failed: unexpected content (account=$G)";
+            assert_eq!(response["error"]["description"], text, "{name}");
+            assert_eq!(bench.api("STREAM.NAMES", "")["total"], 0);
+            assert!(!disk.exists(std::path::Path::new("/js/$G")), "{name}");
+        }
+    }
+
+    #[test]
+    fn old_archives_are_of_one_stream() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::with_archives(disk.clone());
+        bench.with_data();
+        let (_, archive) = bench.snapshot("S", "");
+        let response = bench.restore("T", r#"{"config":{"name":"T"}}"#, &archive);
+        assert_eq!(response["error"]["description"], "restore failed: stream names do not match");
+        assert_eq!(leftovers(&disk), 0);
+    }
+
+    /// The name in an archived consumer's metadata became its directory, which went when it expired.
+    #[test]
+    fn consumers_of_a_file_archive_are_validated() {
+        let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
+        bench.create("OTHER", "");
+        let created = r#""Created":"2020-01-01T00:00:00Z""#;
+        let oversized = format!(r#""Name":"c"{}"#, " ".repeat(8 << 20));
+        for (fields, error) in [
+            (r#""Name":"../../OTHER""#, "Invalid consumer name"),
+            (r#""Name":"/js""#, "Invalid consumer name"),
+            (r#""Name":"..""#, "Invalid consumer name"),
+            (r#""Name":"d""#, "names do not match"),
+            (r#""Name":"c","name":"../d""#, "names do not match"),
+            (r#""Name":"c","durable_name":"../d""#, "durable name"),
+            (r#""Name":"c","deliver_subject":"a.>""#, "wildcards"),
+            (oversized.as_str(), "unexpected content"),
+            (r#""Name":"c""#, "null"),
+        ] {
+            let meta = format!("{{{created},{fields}}}");
+            let files = [("obs/c/meta.inf", meta.as_str()), ("obs/c/meta.sum", "")];
+            let response = restore_files(&mut bench, &files);
+            assert!(response["error"].to_string().contains(error), "{fields:.50}: {response}");
+        }
+    }
+
+    #[test]
+    fn a_file_archive_cannot_plant_files_that_the_server_trusts() {
+        let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
+        for name in ["last-log", "obs/c/last-log", "meta.inf.tmp", "meta.key", "batches/b/meta.inf"]
+        {
+            let response = restore_files(&mut bench, &[(name, "_meta_")]);
+            assert!(response.to_string().contains("unexpected content"), "{name}: {response}");
+        }
     }
 }

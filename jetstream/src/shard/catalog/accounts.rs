@@ -22,7 +22,7 @@ pub(super) struct KnownAccount {
 
 impl Catalog {
     /// Checks that the server can cover the limits of all accounts if those of `account` become `limits`.
-    pub fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
+    pub(crate) fn check_promise(&self, account: &str, limits: &Tiers) -> Result<(), ApiError> {
         let accounts = lock(&self.accounts);
         for storage in [StorageType::Memory, StorageType::File] {
             let positive = |limits: &AccountLimits| usage::storage_limit(limits, storage).max(0);
@@ -43,7 +43,7 @@ impl Catalog {
     }
 
     /// Records that `shard` serves an account with these limits, and returns them for the shard to keep.
-    pub fn set_account(&self, account: &str, limits: Tiers, shard: ShardId) -> Arc<Tiers> {
+    pub(crate) fn set_account(&self, account: &str, limits: Tiers, shard: ShardId) -> Arc<Tiers> {
         let mut accounts = lock(&self.accounts);
         let known = accounts.entry(account.to_owned()).or_default();
         if *known.limits != limits {
@@ -54,7 +54,7 @@ impl Catalog {
     }
 
     /// Records that `shard` has dropped an account. With the last shard its promise ends.
-    pub fn forget_account(&self, account: &str, shard: ShardId) {
+    pub(crate) fn forget_account(&self, account: &str, shard: ShardId) {
         let mut accounts = lock(&self.accounts);
         if let Some(known) = accounts.get_mut(account)
             && known.shards.remove(&shard.index)

@@ -1,10 +1,10 @@
-//! Control: the state and decisions that all shards of one server share.
+//! The catalog: the state and decisions that all shards of one server share.
 //!
-//! Control has the accounts and their limits (`accounts`), and the configuration of every stream ([`Assignments`]). Its
+//! It has the accounts and their limits (`accounts`), and the configuration of every stream ([`Assignments`]). Its
 //! `planner` checks a request to create, update or restore a stream against all of these, and records the assignment
 //! before it unlocks. So of two requests that exclude each other, exactly one succeeds.
 //!
-//! Control has no thread: it runs on that of the stream's shard, which then applies the assignment at once.
+//! The catalog has no thread: it runs on that of the stream's shard, which then applies the assignment at once.
 //!
 //! Publishes, acknowledgements, pulls, direct gets and requests about consumers never take this lock.
 //!
@@ -109,7 +109,7 @@ fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() 
 }
 
 impl Catalog {
-    pub fn new(settings: &Settings, shards: usize) -> Catalog {
+    pub(crate) fn new(settings: &Settings, shards: usize) -> Catalog {
         let usage = Arc::new(ServerUsage::new(settings.max_memory, settings.max_store, shards));
         usage.set_max_consumers(settings.default_max_consumers);
         Catalog {
@@ -130,26 +130,26 @@ impl Catalog {
     }
 
     /// Locks the assignments.
-    pub fn assignments(&self) -> MutexGuard<'_, Assignments> {
+    pub(crate) fn assignments(&self) -> MutexGuard<'_, Assignments> {
         #[cfg(test)]
         self.times_locked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         lock(&self.assignments)
     }
 
     /// Whether a stream is assigned; for checks of invariants.
-    pub fn is_assigned(&self, account: &str, name: &str) -> bool {
+    pub(crate) fn is_assigned(&self, account: &str, name: &str) -> bool {
         lock(&self.assignments).config(account, name).is_some()
     }
 
     /// The counters of an account.
-    pub fn counters(&self, account: &str) -> Arc<AccountCounters> {
+    pub(crate) fn counters(&self, account: &str) -> Arc<AccountCounters> {
         shared(&self.counters, account, AccountCounters::default)
     }
 
     /// Runs `remove`, which removes the directories of an account, unless the account has a stream in files.
     ///
     /// A stream that is assigned meanwhile creates its files afterwards ([`Catalog::await_directory_removal`]).
-    pub fn remove_unused_directories<T>(
+    pub(crate) fn remove_unused_directories<T>(
         &self,
         account: &str,
         remove: impl FnOnce() -> T,
@@ -171,29 +171,29 @@ impl Catalog {
     }
 
     /// Records that an account's streams are being opened for a shard. False if they are already.
-    pub fn begin_opening(&self, account: &str, shard: usize) -> bool {
+    pub(crate) fn begin_opening(&self, account: &str, shard: usize) -> bool {
         lock(&self.opening).insert((account.to_owned(), shard))
     }
 
     /// The streams that were opened for a shard are assigned, or closed again.
-    pub fn end_opening(&self, account: &str, shard: usize) {
+    pub(crate) fn end_opening(&self, account: &str, shard: usize) {
         lock(&self.opening).remove(&(account.to_owned(), shard));
     }
 
     /// Whether an account's streams are being opened for any shard.
-    pub fn is_opening(&self, account: &str) -> bool {
+    pub(crate) fn is_opening(&self, account: &str) -> bool {
         lock(&self.opening).iter().any(|(name, _)| name == account)
     }
 
     /// Waits for a removal of directories that another shard began before the caller's stream was assigned.
-    pub fn await_directory_removal(&self) {
+    pub(crate) fn await_directory_removal(&self) {
         drop(lock(&self.directories));
     }
 }
 
 impl AccountCounters {
     /// The bytes that `shards` shards hold in a tier.
-    pub fn tier(&self, name: &str, shards: usize) -> Arc<Bytes> {
+    pub(crate) fn tier(&self, name: &str, shards: usize) -> Arc<Bytes> {
         shared(&self.tiers, name, || Bytes::for_shards(shards))
     }
 }
@@ -338,4 +338,106 @@ fn check_overlap_with<'a>(
     let overlaps = have_collision(config.subjects.iter().map(String::as_bytes), others)
         .map_err(|error| ErrorKind::StreamInvalidConfig.with(error))?;
     if overlaps { Err(ErrorKind::StreamSubjectOverlap.into()) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::sharding::{Server, incoming, names, stream};
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    #[test]
+    fn subjects_overlap_with_those_of_other_shards() {
+        let (mut server, [a, b, c]) = (Server::new(), names());
+        assert_eq!(server.create(&a, r#","subjects":["x.*"]"#), 0);
+        assert_eq!(server.create(&b, r#","subjects":["x.y"]"#), 10065);
+        assert_eq!(server.create(&b, r#","subjects":["b"]"#), 0);
+        assert_eq!(server.update(&b, r#","subjects":["b","x.y"]"#), 10065);
+        assert_eq!(server.update(&a, r#","subjects":["a"]"#), 0);
+        assert_eq!(server.update(&b, r#","subjects":["b","x.y"]"#), 0);
+        assert_eq!(server.create(&c, r#","subjects":["x.>"]"#), 10065);
+        server.delete(&b);
+        assert_eq!(server.create(&c, r#","subjects":["x.>"]"#), 0);
+        assert_eq!(server.publish("x.y", "")["stream"], c);
+    }
+
+    /// A stream subscribes to a hundred subjects a turn. The others were free for the taking meanwhile.
+    #[test]
+    fn subjects_are_taken_before_their_stream_has_subscribed_to_them() {
+        let (mut server, [a, b, _]) = (Server::new(), names());
+        let subjects: Vec<String> = (0..500).map(|n| format!("s.{n}")).collect();
+        let many = stream(&a, &format!(r#","subjects":{}"#, json!(subjects)));
+        let first = server.send(&format!("STREAM.CREATE.{a}"), &many);
+        let second =
+            server.send(&format!("STREAM.CREATE.{b}"), &stream(&b, r#","subjects":["s.499"]"#));
+        assert_eq!((code(&server.respond(&first)), code(&server.respond(&second))), (0, 10065));
+    }
+
+    /// Each shard runs on a thread. What is asserted holds for every interleaving.
+    #[test]
+    fn of_streams_that_race_for_one_subject_one_at_a_time_has_it() {
+        use std::sync::atomic::{AtomicUsize, Ordering};
+        let mut server = Server::new();
+        let (now, owners, created) = (server.now, AtomicUsize::new(0), AtomicUsize::new(0));
+        let race = |engine: &mut Shard, world: &mut World, name: &str| {
+            let mut request = |call: &str, body: &str| {
+                let message = incoming(&format!("$JS.API.STREAM.{call}.{name}"), "reply", body);
+                engine.received(Target::Api, "$G", message, &NoRequester, now, world);
+                engine.commit(now, world);
+                let (.., response) = world.sent.pop().expect("an answer");
+                code(&serde_json::from_slice(&response).expect("JSON"))
+            };
+            for _ in 0..100 {
+                // The deletion of one stream removes the account's directory while another stream is made in it.
+                match request("CREATE", &stream(name, r#","subjects":["x"],"max_bytes":1000"#)) {
+                    0 => created.fetch_add(1, Ordering::SeqCst),
+                    10065 => continue,
+                    other => panic!("error {other}"),
+                };
+                assert_eq!(owners.fetch_add(1, Ordering::SeqCst), 0);
+                assert_eq!(request("INFO", ""), 0);
+                owners.fetch_sub(1, Ordering::SeqCst);
+                assert_eq!(request("DELETE", ""), 0);
+            }
+        };
+        std::thread::scope(|scope| {
+            for ((engine, world), name) in server.shards.iter_mut().zip(names()) {
+                scope.spawn(move || race(engine, world, &name));
+            }
+        });
+        assert!(created.into_inner() > 0);
+        assert_eq!(server.reserved(), 0);
+        assert_eq!(server.create("last", r#","subjects":["x"]"#), 0);
+    }
+
+    #[test]
+    fn publishes_pulls_acknowledgements_and_direct_gets_never_lock_the_catalog() {
+        let mut server =
+            Server::limited(AccountLimits { max_storage: 1 << 20, ..AccountLimits::UNLIMITED });
+        for (shard, name) in names().into_iter().enumerate() {
+            assert_eq!(server.create(&name, r#","allow_direct":true,"retention":"workqueue""#), 0);
+            let config = json!({"stream_name": name, "config": {"durable_name": "c", "ack_policy": "explicit"}});
+            assert_eq!(
+                code(&server.api(&format!("CONSUMER.CREATE.{name}.c"), &config.to_string())),
+                0
+            );
+            let catalog = server.shards[shard].0.catalog.clone();
+            let times_locked = || catalog.times_locked.load(std::sync::atomic::Ordering::Relaxed);
+            let before = times_locked();
+            assert_eq!(server.publish(&name, "7")["seq"], 1);
+            assert_eq!(server.api(&format!("DIRECT.GET.{name}"), r#"{"seq":1}"#), 7);
+            server.shards[shard].1.listeners.push("_INBOX.*".to_owned());
+            assert_eq!(server.api(&format!("CONSUMER.MSG.NEXT.{name}.c"), "1"), 7);
+            let mut sent = server.shards[shard].1.sent.iter();
+            let ack = sent
+                .find(|(_, reply, ..)| reply.starts_with("$JS.ACK."))
+                .expect("delivered")
+                .1
+                .clone();
+            server.send_in("$G", &ack, "+ACK");
+            server.settle();
+            assert_eq!(server.shards[shard].0.totals().bytes, 0, "the work queue is empty");
+            assert_eq!(times_locked(), before);
+        }
+    }
 }

@@ -2,6 +2,8 @@
 //!
 //! The rules are the same on a single server and in a cluster. A single server records the assignment before it
 //! unlocks; a cluster proposes it to the meta group.
+//!
+//! Invariant: a request that is refused leaves the assignments and reservations as they were.
 
 use super::{Assignments, Catalog, check_overlap_with};
 use crate::api::error::{ApiError, ErrorKind};
@@ -52,7 +54,7 @@ impl<'a> Visible<'a> {
     fn all(&self) -> Box<dyn Iterator<Item = &'a StreamConfig> + 'a> {
         match self.scope {
             Scope::Server(assignments) => Box::new(assignments.configs(self.account)),
-            Scope::Cluster(catalogue) => catalogue.streams(self.account),
+            Scope::Cluster(view) => view.streams(self.account),
         }
     }
 
@@ -68,7 +70,7 @@ impl StreamLookup for Visible<'_> {
     fn config(&self, name: &str) -> Option<&StreamConfig> {
         match self.scope {
             Scope::Server(assignments) => assignments.config(self.account, name),
-            Scope::Cluster(catalogue) => catalogue.stream(self.account, name),
+            Scope::Cluster(view) => view.stream(self.account, name),
         }
     }
 }
@@ -82,7 +84,7 @@ impl Catalog {
 
 impl Planner<'_> {
     /// Plans a create request on a single server, and records the assignment of a new stream.
-    pub fn assign_new(
+    pub(crate) fn assign_new(
         &self,
         existing: Existing<'_>,
         requested: &StreamConfig,
@@ -98,7 +100,7 @@ impl Planner<'_> {
 
     /// Plans an update of a running stream on a single server, and records the assignment. The store may take long to
     /// follow, and no other stream must take the subjects or bytes meanwhile.
-    pub fn assign_update<'c>(
+    pub(crate) fn assign_update<'c>(
         &self,
         old: &StreamConfig,
         consumers: impl Iterator<Item = (&'c str, &'c ConsumerConfig)>,
@@ -114,7 +116,7 @@ impl Planner<'_> {
 
     /// Plans a create request: returns the configuration of a new stream, or that of an identical existing one. The
     /// checks come in the reference's order.
-    pub fn create(
+    pub(crate) fn create(
         &self,
         scope: Scope<'_>,
         existing: Existing<'_>,
@@ -160,7 +162,7 @@ impl Planner<'_> {
     }
 
     /// Plans an update of the stream with the configuration `old`, and returns the new configuration.
-    pub fn update<'c>(
+    pub(crate) fn update<'c>(
         &self,
         scope: Scope<'_>,
         old: &StreamConfig,
@@ -193,7 +195,7 @@ impl Planner<'_> {
 
     /// Checks an update of the stream `name` that finds no stream or names another one. The errors of
     /// its configuration come first.
-    pub fn validate_update(
+    pub(crate) fn validate_update(
         &self,
         scope: Scope<'_>,
         name: &str,
@@ -205,7 +207,7 @@ impl Planner<'_> {
     }
 
     /// Checks the configuration of an archive against the rules and limits. Returns it with its defaults.
-    pub fn restore(
+    pub(crate) fn restore(
         &self,
         assignments: &Assignments,
         requested: &StreamConfig,
@@ -217,7 +219,7 @@ impl Planner<'_> {
     }
 
     /// Checks a configuration by itself and against the streams that it names. Returns it with its defaults.
-    pub fn validate(
+    pub(crate) fn validate(
         &self,
         scope: Scope<'_>,
         requested: &StreamConfig,
@@ -227,7 +229,11 @@ impl Planner<'_> {
     }
 
     /// The last checks of a new stream: the filters of its origins are subjects, and its own overlap with no other's.
-    pub fn check_subjects(&self, scope: Scope<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    pub(crate) fn check_subjects(
+        &self,
+        scope: Scope<'_>,
+        config: &StreamConfig,
+    ) -> Result<(), ApiError> {
         let mirror = config.mirror.iter().map(|origin| (origin, "the mirror"));
         let sources = config.sources.iter().map(|origin| (origin, "the source:"));
         for (origin, whose) in mirror.chain(sources) {
@@ -241,7 +247,7 @@ impl Planner<'_> {
     }
 
     /// The bytes that an archive for a stream of this configuration may unpack to, beyond the stream's reservation.
-    pub fn room_for_archive(&self, config: &StreamConfig) -> u64 {
+    pub(crate) fn room_for_archive(&self, config: &StreamConfig) -> u64 {
         let (storage, usage) = (config.storage, &self.catalog.usage);
         let mut room = usage.max(storage).saturating_sub(usage.reserved.get(storage));
         let limit = self.tier(config).map(|limits| usage::storage_limit(limits, storage));
@@ -352,4 +358,129 @@ pub(in crate::shard) fn check_replicas(config: &StreamConfig) -> Result<(), ApiE
         return Err(ErrorKind::StreamReplicasNotSupported.into());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::damage::reconfigure;
+    use crate::shard::tests::sharding::{Server, names};
+    use crate::shard::tests::test_server::TestServer;
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    #[test]
+    fn updates_stay_possible_when_the_limits_are_used_up() {
+        for storage in ["memory", "file"] {
+            let limits = AccountLimits {
+                max_memory: 128,
+                max_storage: 128,
+                max_streams: 1,
+                ..AccountLimits::UNLIMITED
+            };
+            let mut server = TestServer::limited(limits);
+            let config =
+                json!({"name": "TEST", "subjects": ["foo"], "storage": storage, "max_bytes": 32});
+            server.stream(config.clone());
+            server.stream(config);
+            server.change("TEST", &json!({"max_bytes": 16}));
+        }
+    }
+
+    /// A stream that was told by an update to have three replicas could not be opened by the reference.
+    #[test]
+    fn only_a_stream_of_a_cluster_has_several_replicas() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "TEST"}));
+        server.publish("TEST", "message");
+        let update = |server: &mut TestServer, replicas: i64| {
+            let config = json!({"name": "TEST", "num_replicas": replicas});
+            let response = server.api("STREAM.UPDATE.TEST", config);
+            response["error"]["err_code"].as_u64().unwrap_or(0)
+        };
+        assert_eq!(update(&mut server, 3), 10074);
+        assert_eq!(server.info("TEST")["config"]["num_replicas"], 1);
+        server.down_while(|disk| reconfigure(disk, &json!({"num_replicas": 3})));
+        assert_eq!(server.messages("TEST"), 1);
+        assert_eq!(update(&mut server, 5), 10074);
+        assert_eq!(update(&mut server, 1), 0);
+        assert_eq!(server.info("TEST")["config"]["num_replicas"], 1);
+        assert_eq!(update(&mut server, 3), 10074);
+    }
+
+    #[test]
+    fn reservations_stop_at_the_limits_of_server_and_account() {
+        for storage in ["file", "memory"] {
+            for (of_account, create, update, fits) in [
+                (-1, 682, 683, true),
+                (-1, 1024, 1025, false),
+                (-1, 1023, 1024, true),
+                (512, 341, 342, true),
+                (512, 512, 513, false),
+                (512, 511, 512, true),
+            ] {
+                let limits = AccountLimits {
+                    max_memory: of_account,
+                    max_storage: of_account,
+                    ..AccountLimits::UNLIMITED
+                };
+                let settings = Settings { max_memory: 1024, max_store: 1024, ..settings() };
+                let mut server = TestServer::with(settings, &[("$G", tiers(limits))]);
+                let kind = if storage == "file" { StorageType::File } else { StorageType::Memory };
+                server.stream(json!({"name": "TEST", "storage": storage, "max_bytes": create}));
+                assert_eq!(server.engine.usage().reserved.get(kind), create);
+                let updated = server.try_change("TEST", &json!({"max_bytes": update}));
+                assert_eq!(updated["error"].is_null(), fits, "{storage} {update}: {updated}");
+                let reserved = if fits { update } else { create };
+                assert_eq!(server.engine.usage().reserved.get(kind), reserved);
+                server.api("STREAM.DELETE.TEST", "");
+                assert_eq!(server.engine.usage().reserved.get(kind), 0);
+            }
+        }
+    }
+
+    #[test]
+    fn huge_reservations_are_refused_and_do_not_overflow() {
+        for limit in [1024, -1] {
+            let limits =
+                AccountLimits { max_memory: limit, max_storage: limit, ..AccountLimits::UNLIMITED };
+            let mut server = TestServer::limited(limits);
+            for (storage, expected) in [("file", 10047), ("memory", 10028)] {
+                server.stream(json!({"name": storage, "storage": storage, "max_bytes": 512}));
+                let huge = json!({"name": "HUGE", "storage": storage, "max_bytes": i64::MAX});
+                assert_eq!(code(&server.create(huge)), expected, "{storage} {limit}");
+                let updated = server.try_change(storage, &json!({"max_bytes": i64::MAX}));
+                assert_eq!(code(&updated), expected, "{storage} {limit}");
+            }
+        }
+    }
+
+    #[test]
+    fn streams_and_reservations_of_all_shards_count_against_limits() {
+        let limits =
+            AccountLimits { max_streams: 2, max_storage: 1000, ..AccountLimits::UNLIMITED };
+        let (mut server, [a, b, c]) = (Server::limited(limits), names());
+        assert_eq!(server.create(&a, r#","max_bytes":600"#), 0);
+        assert_eq!(server.create(&b, r#","max_bytes":600"#), 10047);
+        assert_eq!(server.create(&b, r#","max_bytes":400"#), 0);
+        assert_eq!(server.create(&c, r#","storage":"memory""#), 10027);
+        assert_eq!(server.update(&a, r#","max_bytes":601"#), 10047);
+        assert_eq!(server.reserved(), 1000);
+        server.delete(&b);
+        assert_eq!(server.update(&a, r#","max_bytes":700"#), 0);
+        assert_eq!(server.create(&c, r#","storage":"memory""#), 0);
+        assert_eq!(server.reserved(), 700);
+    }
+
+    #[test]
+    fn identical_streams_are_created_twice_and_others_refused() {
+        let mut bench = Bench::new();
+        bench.create("S", r#","subjects":["a"]"#);
+        assert_eq!(code(&bench.create("S", r#","subjects":["a"]"#)), 0);
+        assert_eq!(code(&bench.create("S", r#","subjects":["b"]"#)), 10058);
+        assert_eq!(code(&bench.create("T", r#","subjects":["a"]"#)), 10065);
+        assert_eq!(code(&bench.create("R", r#","num_replicas":3"#)), 10074);
+        assert_eq!(code(&bench.api("STREAM.CREATE.X", r#"{"name":"Y"}"#)), 10056);
+        assert_eq!(code(&bench.api("STREAM.CREATE.X", r#"{"name":"X","sealed":true}"#)), 10052);
+        assert_eq!(code(&bench.api("STREAM.UPDATE.X", r#"{"name":"X"}"#)), 10059);
+    }
 }

@@ -1,5 +1,7 @@
 //! Validation of stream and consumer requests against an account's existing streams. The rules are the same on a single
 //! server and in a cluster.
+//!
+//! Invariant: planning changes no stream and no consumer.
 
 use super::{Existing, Scope};
 use crate::api::error::{ApiError, ErrorKind};
@@ -92,19 +94,14 @@ impl ShardContext<'_> {
     /// The first check that fails, in the reference's order.
     pub fn plan_stream(
         &self,
-        catalogue: &dyn CatalogView,
+        view: &dyn CatalogView,
         account: &str,
         requested: &StreamConfig,
         pedantic: bool,
     ) -> Result<Planned, ApiError> {
-        let found = catalogue.stream(account, &requested.name);
+        let found = view.stream(account, &requested.name);
         let existing = found.map_or(Existing::Nothing, Existing::Running);
-        self.catalog.planner(account).create(
-            Scope::Cluster(catalogue),
-            existing,
-            requested,
-            pedantic,
-        )
+        self.catalog.planner(account).create(Scope::Cluster(view), existing, requested, pedantic)
     }
 
     /// Plans an update of a clustered stream, and returns the new configuration.
@@ -113,18 +110,18 @@ impl ShardContext<'_> {
     /// The first check that fails, in the reference's order.
     pub fn plan_stream_update(
         &self,
-        catalogue: &dyn CatalogView,
+        view: &dyn CatalogView,
         account: &str,
         name: &str,
         requested: &StreamConfig,
         pedantic: bool,
     ) -> Result<StreamConfig, ApiError> {
-        let (planner, scope) = (self.catalog.planner(account), Scope::Cluster(catalogue));
-        let Some(old) = catalogue.stream(account, name).filter(|_| name == requested.name) else {
+        let (planner, scope) = (self.catalog.planner(account), Scope::Cluster(view));
+        let Some(old) = view.stream(account, name).filter(|_| name == requested.name) else {
             planner.validate_update(scope, name, requested, pedantic)?;
             return Err(ErrorKind::StreamNotFound.into());
         };
-        planner.update(scope, old, catalogue.consumers(account, &old.name), requested, pedantic)
+        planner.update(scope, old, view.consumers(account, &old.name), requested, pedantic)
     }
 
     /// Plans a request for a consumer of a clustered stream.
@@ -133,12 +130,12 @@ impl ShardContext<'_> {
     /// The first check that fails, in the reference's order.
     pub fn plan_consumer(
         &mut self,
-        catalogue: &dyn CatalogView,
+        view: &dyn CatalogView,
         account: &str,
         requested: CreateConsumerRequest,
     ) -> Result<PlannedConsumer, ApiError> {
         let CreateConsumerRequest { stream_name, mut config, action, pedantic } = requested;
-        let stream = catalogue.stream(account, &stream_name).ok_or(ErrorKind::StreamNotFound)?;
+        let stream = view.stream(account, &stream_name).ok_or(ErrorKind::StreamNotFound)?;
         // A consumer counts in the tier of its own replicas; that of a mirror or source has the stream's.
         let replicas = if config.sourcing { stream.num_replicas } else { config.replicas(stream) };
         let usage = self.accounts.get(account).map(|state| &state.usage);
@@ -148,7 +145,7 @@ impl ShardContext<'_> {
         let is_tiered = usage.is_some_and(|usage| usage.is_tiered());
         let mut limits = self.accounts.consumer_limits(account, replicas);
         let new_name = admission::generated_name(self.random.next());
-        let others: Vec<_> = catalogue.consumers(account, &stream_name).collect();
+        let others: Vec<_> = view.consumers(account, &stream_name).collect();
         let others = others.iter().copied();
         let given = config.given_name().to_owned();
         let current = others.clone().find(|(name, _)| !given.is_empty() && *name == given);
@@ -199,5 +196,66 @@ impl ShardContext<'_> {
             config.name.clone_from(&name);
         }
         Ok(PlannedConsumer::Wanted(name, Box::new(config)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::*;
+
+    #[test]
+    fn consumers_take_limits_from_their_stream() {
+        let mut bench = Bench::new();
+        let limits = r#","consumer_limits":{"max_ack_pending":15,"inactive_threshold":1000000000}"#;
+        bench.create("S", limits);
+        let config = bench.consumer("S", "c", "")["config"].clone();
+        assert_eq!(
+            (&config["max_ack_pending"], &config["inactive_threshold"]),
+            (&Value::from(15), &Value::from(1_000_000_000))
+        );
+        assert_eq!(code(&bench.consumer("S", "d", r#","max_ack_pending":30"#)), 10121);
+        assert_eq!(code(&bench.consumer("S", "d", r#","inactive_threshold":2000000000"#)), 10153);
+        for limits in [r#"{"max_ack_pending":10}"#, r#"{"inactive_threshold":500000000}"#] {
+            let body = format!(r#"{{"name":"S","subjects":["S"],"consumer_limits":{limits}}}"#);
+            assert_ne!(code(&bench.api("STREAM.UPDATE.S", &body)), 0, "{limits}");
+        }
+        // A consumer that the new limits allow does not stand in the way.
+        bench.create("T", "");
+        bench.consumer("T", "c", "");
+        let body =
+            r#"{"name":"T","subjects":["T"],"consumer_limits":{"inactive_threshold":10000000000}}"#;
+        assert_eq!(code(&bench.api("STREAM.UPDATE.T", body)), 0);
+        bench.create(
+            "U",
+            r#","consumer_limits":{"max_ack_pending":1000,"inactive_threshold":10000000000}"#,
+        );
+        bench.consumer("U", "c", r#","max_ack_pending":500,"inactive_threshold":5000000000"#);
+        let body = r#"{"name":"U","subjects":["U"],"consumer_limits":{"max_ack_pending":2000}}"#;
+        assert_eq!(code(&bench.api("STREAM.UPDATE.U", body)), 0);
+    }
+
+    #[test]
+    fn updates_without_a_change_are_accepted() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        let window = r#","duplicate_window":60000000000"#;
+        bench.create("S", window);
+        for description in ["", r#","description":"stream""#] {
+            let body = format!(r#"{{"name":"S","subjects":["S"]{window}{description}}}"#);
+            assert_eq!(code(&bench.api("STREAM.UPDATE.S", &body)), 0);
+        }
+        bench.consumer("S", "c", "");
+        let config = r#""durable_name":"c","ack_policy":"explicit""#;
+        for change in ["", r#","max_ack_pending":22,"description":"consumer""#] {
+            let config = format!("{config}{change}");
+            assert_eq!(code(&bench.consumer_action("S", "c", "update", &config)), 0);
+        }
+        let mut bench = bench.restarted(&disk);
+        let config = bench.consumer_info("S", "c")["config"].clone();
+        assert_eq!(
+            (&config["description"], &config["max_ack_pending"]),
+            (&"consumer".into(), &22.into())
+        );
+        assert_eq!(bench.api("STREAM.INFO.S", "")["config"]["description"], "stream");
     }
 }

@@ -31,11 +31,11 @@ impl CheckpointTimer {
         self.at.take_if(|at| *at <= now).is_some() || need == CheckpointNeed::Now
     }
 
-    pub fn deadline(&self) -> Option<Timestamp> {
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
         self.at
     }
 
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(&mut self.at);
     }
 }

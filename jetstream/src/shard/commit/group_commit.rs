@@ -60,14 +60,14 @@ pub(crate) struct GroupCommit {
 }
 
 impl GroupCommit {
-    pub fn mark_dirty(&mut self, id: StreamId, state: &mut SyncState) {
+    pub(crate) fn mark_dirty(&mut self, id: StreamId, state: &mut SyncState) {
         if !std::mem::replace(&mut state.is_dirty, true) && state.job != SyncJob::Awaited {
             self.dirty.push(id);
         }
     }
 
     /// Adds a stream again that a commit has skipped because it was busy.
-    pub fn requeue(&mut self, id: StreamId, state: &SyncState) {
+    pub(crate) fn requeue(&mut self, id: StreamId, state: &SyncState) {
         if state.is_dirty && state.job != SyncJob::Awaited && !self.dirty.contains(&id) {
             self.dirty.push(id);
         }
@@ -83,7 +83,7 @@ impl GroupCommit {
     }
 
     /// Has the next commit write a consumer's state.
-    pub fn hurry(&mut self, consumer: ConsumerId) {
+    pub(crate) fn hurry(&mut self, consumer: ConsumerId) {
         self.hurried.push(consumer);
     }
 
@@ -103,7 +103,7 @@ impl GroupCommit {
     }
 
     /// Takes those streams whose time has come.
-    pub fn take_late(&mut self, now: Timestamp) -> Vec<StreamId> {
+    pub(crate) fn take_late(&mut self, now: Timestamp) -> Vec<StreamId> {
         let pop_due = || {
             self.unsynced.first().filter(|(at, _)| *at <= now)?;
             self.unsynced.pop_first().map(|(_, id)| id)
@@ -112,20 +112,20 @@ impl GroupCommit {
     }
 
     /// Takes the directories, consumers and streams that a commit must write.
-    pub fn take(&mut self) -> (BTreeMap<PathBuf, Vacated>, Vec<ConsumerId>, Vec<StreamId>) {
+    pub(crate) fn take(&mut self) -> (BTreeMap<PathBuf, Vacated>, Vec<ConsumerId>, Vec<StreamId>) {
         use std::mem::take;
         (take(&mut self.vacated), take(&mut self.hurried), take(&mut self.dirty))
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.dirty.is_empty() && self.hurried.is_empty() && self.vacated.is_empty()
     }
 
-    pub fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
         self.unsynced.first().map(|(at, _)| *at).into_iter().chain(self.checkpoint.deadline()).min()
     }
 
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         let mut unsynced = Vec::from_iter(std::mem::take(&mut self.unsynced));
         step.shift(unsynced.iter_mut().map(|(at, _)| at));
         self.unsynced.extend(unsynced);

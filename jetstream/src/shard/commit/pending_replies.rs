@@ -77,7 +77,7 @@ pub(crate) struct PendingReply {
 }
 
 impl PendingReply {
-    pub fn new(call: &Call<'_>, account: &str, reply: Bytes, json: Vec<u8>) -> PendingReply {
+    pub(crate) fn new(call: &Call<'_>, account: &str, reply: Bytes, json: Vec<u8>) -> PendingReply {
         let failure = match call {
             Call::Stream { call: StreamCall::Create, .. } => ErrorKind::StreamCreate,
             Call::Stream { call: StreamCall::Update, .. } => ErrorKind::StreamUpdate,
@@ -95,7 +95,7 @@ impl PendingReply {
     }
 
     /// The reply to a consumer reset, which is not a regular API request.
-    pub fn to_reset(account: &str, reply: Bytes, json: Vec<u8>) -> PendingReply {
+    pub(crate) fn to_reset(account: &str, reply: Bytes, json: Vec<u8>) -> PendingReply {
         let failure = ErrorKind::ConsumerStoreFailed;
         PendingReply::with_failure(RESET_TYPE.to_owned(), failure, account, reply, json)
     }
@@ -123,17 +123,17 @@ impl PendingReply {
     }
 
     /// The answer with a header block.
-    pub fn with_header(self, header: Vec<u8>) -> PendingReply {
+    pub(crate) fn with_header(self, header: Vec<u8>) -> PendingReply {
         PendingReply { header, ..self }
     }
 
     /// Turns the reply into a mark, which is reached once removals are durable too.
-    pub fn into_mark(self, mark: GroupId) -> PendingReply {
+    pub(crate) fn into_mark(self, mark: GroupId) -> PendingReply {
         PendingReply { jobs: JOBS_OF_REMOVAL, mark: Some(mark), ..self }
     }
 
     /// Sends the reply, or the error in `failed` instead.
-    pub fn send(self, failed: Option<&str>, out: &mut dyn Host) {
+    pub(crate) fn send(self, failed: Option<&str>, out: &mut dyn Host) {
         let (header, json) = match failed {
             None => (self.header, self.json),
             Some(error) => {
@@ -148,7 +148,7 @@ impl PendingReply {
 
 impl ApiResponse {
     /// Holds the reply until `awaited` is durable.
-    pub fn once_durable(mut self, awaited: Option<SyncTarget>) -> ApiResponse {
+    pub(crate) fn once_durable(mut self, awaited: Option<SyncTarget>) -> ApiResponse {
         if !self.is_error {
             self.awaits = awaited;
         }
@@ -205,16 +205,16 @@ pub(crate) struct PendingReplies {
 
 impl PendingReplies {
     /// Whether the shard must take no more input.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.publish_acks + self.api_replies.total() as usize > MAX_PENDING
     }
 
-    pub fn publish_acks(&self) -> usize {
+    pub(crate) fn publish_acks(&self) -> usize {
         self.publish_acks
     }
 
     /// Replaces one stream's share of the acknowledgements.
-    pub fn set_publish_acks(&mut self, share: &mut usize, count: usize) {
+    pub(crate) fn set_publish_acks(&mut self, share: &mut usize, count: usize) {
         let before = std::mem::replace(share, count);
         self.publish_acks = (self.publish_acks + count).saturating_sub(before);
     }
@@ -226,7 +226,13 @@ impl PendingReplies {
     }
 
     /// Keeps a reply for half a second. Returns false, and keeps nothing, if too many are delayed.
-    pub fn delay(&mut self, account: &str, reply: &Bytes, json: &[u8], now: Timestamp) -> bool {
+    pub(crate) fn delay(
+        &mut self,
+        account: &str,
+        reply: &Bytes,
+        json: &[u8],
+        now: Timestamp,
+    ) -> bool {
         let has_room = self.delayed.len() < MAX_DELAYED;
         if has_room {
             let (account, reply, json) = (account.to_owned(), reply.clone(), json.to_vec());
@@ -240,16 +246,16 @@ impl PendingReplies {
         self.deadline().filter(|at| *at <= now).and_then(|_| self.delayed.pop_front())
     }
 
-    pub fn deadline(&self) -> Option<Timestamp> {
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
         self.delayed.front().map(|delayed| delayed.at)
     }
 
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.delayed.iter_mut().map(|delayed| &mut delayed.at));
     }
 
     /// Sends the delayed replies whose time has come.
-    pub fn send_delayed(&mut self, now: Timestamp, out: &mut dyn Host) {
+    pub(crate) fn send_delayed(&mut self, now: Timestamp, out: &mut dyn Host) {
         while let Some(Delayed { account, reply, json, .. }) = self.pop_due(now) {
             if !reply.is_empty() {
                 out.send(&account, ClientId::API, Outgoing::plain(&reply, &json));
@@ -258,7 +264,7 @@ impl PendingReplies {
     }
 
     /// Holds a reply that has no stream. It waits only for a removal that is not durable yet.
-    pub fn hold(
+    pub(crate) fn hold(
         &mut self,
         awaited: Option<SyncTarget>,
         response: PendingReply,

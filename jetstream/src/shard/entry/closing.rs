@@ -1,4 +1,6 @@
 //! The end of a stream's entry: its consumers leave in steps, and then files are closed.
+//!
+//! Invariant: consumers leave before their stream, which is suspended meanwhile.
 
 use crate::consumer::Consumer;
 use crate::disk::DiskJob;
@@ -135,5 +137,41 @@ impl StreamEntry {
             Ok(job) => jobs.extend(job.map(|job| (label, job))),
             Err(error) => cx.out.log(Level::Warn, &format!("Could not stop {label}: {error}")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::durable_changes::bench;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn a_server_stops_while_a_stream_is_lent_and_finds_it_again() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("s", r#","subjects":["s.*"]"#);
+        for number in 0..1_200 {
+            bench.publish_in("$G", &format!("s.{}", number % 600), "", "", "x");
+        }
+        bench.settle();
+        bench.publish_in("$G", "$JS.API.STREAM.PURGE.s", "answer", "", r#"{"filter":"s.7"}"#);
+        bench.publish_in("$G", "s.9", "stored", "", "x");
+        bench.engine.commit(bench.now, &mut bench.world);
+        bench.engine.stop(bench.now, &mut bench.world);
+        let mut bench = Bench::on(disk);
+        assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 1_198);
+    }
+
+    #[test]
+    fn streams_that_did_not_change_are_stopped_without_writing() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = bench(&disk);
+        bench.engine.stop(bench.now, &mut bench.world);
+        let mut bench = Bench::on(disk.clone());
+        let before = disk.calls();
+        bench.engine.stop(bench.now, &mut bench.world);
+        assert_eq!(disk.calls(), before);
+        let mut bench = Bench::on(disk);
+        assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 3);
     }
 }

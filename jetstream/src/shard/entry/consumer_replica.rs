@@ -1,6 +1,8 @@
 //! The calls by which a cluster drives the replicas of consumers on this server.
 //!
 //! A leader sends deliveries and confirmations once the RAFT group has committed the proposals before them.
+//!
+//! Invariant: an effect leaves [`Unsent`] in order, and not before the proposals ahead of it are committed.
 
 use super::retention::Release;
 use super::store_jobs::{Cost, Moment};
@@ -69,7 +71,7 @@ pub(crate) struct Unsent {
 }
 
 impl Unsent {
-    pub fn has_proposals(&self) -> bool {
+    pub(crate) fn has_proposals(&self) -> bool {
         !self.proposals.is_empty() || self.has_new_requests
     }
 
@@ -82,12 +84,12 @@ impl Unsent {
             && self.proposals.iter().all(|op| matches!(op, ConsumerOp::Acked { .. }))
     }
 
-    pub fn reply_when_committed(&mut self, response: PendingReply, out: &mut dyn Host) {
+    pub(crate) fn reply_when_committed(&mut self, response: PendingReply, out: &mut dyn Host) {
         self.responses.push_back((self.proposed, response));
         self.send_responses(out);
     }
 
-    pub fn send_responses(&mut self, out: &mut dyn Host) {
+    pub(crate) fn send_responses(&mut self, out: &mut dyn Host) {
         while self.responses.front().is_some_and(|(number, _)| *number <= self.committed)
             && let Some((_, response)) = self.responses.pop_front()
         {
@@ -246,8 +248,8 @@ impl StreamEntry {
         let (state, encoded) = (former.committed_state().cloned(), former.replace_encoded(None));
         let mut store = ConsumerStore::in_memory(former.name(), former.config().clone())?;
         let same = (former.name(), former.created());
-        let mut builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?;
-        (builder.recovering, builder.asleep) = (state.is_some(), !leads);
+        let builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?
+            .with_role(state.is_some(), !leads);
         if let Some(state) = state.clone().filter(|_| leads) {
             store.force_update(state, cx.now)?;
         }
@@ -518,8 +520,8 @@ impl StreamEntry {
         let current = &mut self.consumers.get_mut(id).ok_or(StoreError::Closed)?.consumer;
         let state = is_replica.then(|| current.store().state().cloned()).transpose()?;
         let same = (current.name(), current.created());
-        let mut builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?;
-        (builder.recovering, builder.asleep) = (store.has_state(), is_replica);
+        let builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?
+            .with_role(store.has_state(), is_replica);
         let former = std::mem::replace(current, builder.build(self.stream.store(), store, state)?);
         self.connect_consumer(id, cx);
         if is_replica {
@@ -527,5 +529,72 @@ impl StreamEntry {
         }
         self.pump_consumer(id, cx);
         Ok(former)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::consumer::ConsumerOp;
+    use crate::consumer::store::codec;
+    use crate::shard::ConsumerId;
+    use crate::shard::tests::backlogs::{EXPLICIT, IN_MEMORY, MAX_STEPS, MESSAGES};
+    use crate::shard::tests::*;
+    use crate::types::{ConsumerSequence, StreamSequence};
+    use crate::util::work_counter;
+
+    /// A consumer with everything pending that has just gained its replicas, and leads them.
+    fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, ConsumerId) {
+        let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
+        assert_eq!(bench.pull_all().len(), MESSAGES);
+        let id =
+            bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");
+        while bench
+            .engine
+            .with_stream(id, bench.now, &mut bench.world, |it, cx| {
+                it.convert_consumer(id, true, || Ok(()), cx)
+            })
+            .expect("it runs")
+            .map(|saved| saved.expect("saved"))
+            .is_pending()
+        {
+            bench.settle();
+        }
+        before_election(&mut bench, id);
+        bench
+            .engine
+            .with_stream(id, bench.now, &mut bench.world, |it, cx| it.lead_consumer(id, true, cx))
+            .expect("it runs")
+            .expect("it starts");
+        (bench, id)
+    }
+
+    #[test]
+    fn a_task_encodes_the_first_entry_of_a_consumer_that_gains_replicas() {
+        let (mut bench, id) = scaled_up(|_, _| ());
+        let (taken, state) = work_counter::of(|| {
+            bench.engine.consumer_mut(id).and_then(|it| it.encode_state(bench.now))
+        });
+        assert!(taken <= MAX_STEPS, "{taken} steps");
+        assert_eq!(codec::decode(&state.expect("a state")).expect("sound").pending.len(), MESSAGES);
+    }
+
+    #[test]
+    fn a_state_that_changes_before_the_election_is_encoded_again() {
+        let (mut bench, id) = scaled_up(|bench, id| {
+            let (consumer, stream) = (ConsumerSequence::new(1), StreamSequence::new(1));
+            let acked = [ConsumerOp::Acked { consumer, stream }];
+            bench
+                .engine
+                .with_stream(id, bench.now, &mut bench.world, |it, cx| {
+                    it.apply_to_consumer(id, &acked, cx)
+                })
+                .expect("it runs");
+        });
+        let state = bench
+            .engine
+            .consumer_mut(id)
+            .and_then(|it| it.encode_state(bench.now))
+            .expect("a state");
+        assert_eq!(codec::decode(&state).expect("sound").pending.len(), MESSAGES - 1);
     }
 }

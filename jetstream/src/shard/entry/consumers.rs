@@ -1,4 +1,6 @@
 //! Creating, updating and deleting the consumers of a stream.
+//!
+//! Invariant: every consumer enters through [`StreamEntry::add_consumer`], and a refused request changes no other.
 
 use super::effects::Listeners;
 use crate::api::error::{ApiError, ErrorKind};
@@ -12,7 +14,7 @@ use crate::disk::remove_dir_if_exists;
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, is_wanted_as_it_is};
-use crate::shard::recovery::files::Opened;
+use crate::shard::recovery::opened::Opened;
 use crate::shard::recovery::paths;
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
@@ -167,8 +169,9 @@ impl StreamEntry {
         let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
         let files = self.consumer_files((name, created), config, cx);
         let builder = ConsumerBuilder::new(&self.account, &self.stream, (name, created), cx);
-        let mut builder = builder.map_err(|_| ErrorKind::StreamNotFound)?;
-        (builder.recovering, builder.asleep) = (is_there && !is_replica, is_replica);
+        let builder = builder
+            .map_err(|_| ErrorKind::StreamNotFound)?
+            .with_role(is_there && !is_replica, is_replica);
         let needs_job = is_slow && !is_there && initial.is_none();
         // A replica's state is in its log. Any state in its files predates the log.
         let earlier = (is_replica && is_there).then(|| files.open().ok()).flatten();
@@ -251,9 +254,8 @@ impl StreamEntry {
         let own =
             own.map_or_else(|| self.consumer_files((&name, created), meta.config, cx).open(), Ok);
         let restored = own.and_then(|own| {
-            let mut builder =
-                ConsumerBuilder::new(&self.account, &self.stream, (&name, created), cx)?;
-            builder.recovering = true;
+            let builder = ConsumerBuilder::new(&self.account, &self.stream, (&name, created), cx)?
+                .with_role(true, false);
             let interest = Listeners { out: cx.out, account: &self.account };
             let consumer = builder.build_with(self.stream.store(), own, &interest)?;
             let id = self.add_consumer(consumer, Handover::None, cx);
@@ -382,5 +384,105 @@ impl StreamEntry {
             self.subscriptions.end_acks(cx.out);
         }
         Some(entry)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::test_server::TestServer;
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    #[test]
+    fn consumers_of_a_work_queue_share_no_subject() {
+        let mut bench = Bench::new();
+        let subjects =
+            r#","retention":"workqueue","subjects":["one","two","three","four","five.>"]"#;
+        bench.create("S", subjects);
+        let mut act = |name: &str, action: &str, filters: &str| {
+            let config = format!(
+                r#""durable_name":"{name}","ack_policy":"explicit","filter_subjects":[{filters}]"#
+            );
+            code(&bench.consumer_action("S", name, action, &config))
+        };
+        assert_eq!(act("c1", "create", r#""one","two""#), 0);
+        assert_eq!(act("c2", "create", r#""three","four""#), 0);
+        assert_eq!(act("c3", "create", r#""five.*""#), 0);
+        assert_eq!(act("c1", "update", r#""one""#), 0);
+        assert_eq!(act("c2", "update", r#""three","four","two""#), 0, "nobody else's any more");
+        assert_eq!(act("c4", "create", r#""one","two","three","four""#), 10100);
+        assert_eq!(act("c3", "update", r#""one","two","three","four""#), 10100);
+        assert_eq!(act("c5", "create", r#""five.a""#), 10100, "within what another takes");
+        assert_eq!(act("c5", "create", r#""five.>""#), 10100, "around what another takes");
+        assert_eq!(act("c5", "create", r#""five.a.*""#), 0);
+    }
+
+    #[test]
+    fn deleted_consumer_ends_requests_and_stays_away() {
+        let disk = Arc::new(SimDisk::new(1));
+        let mut bench = Bench::on(disk.clone());
+        bench.create("S", r#","subjects":["events.>"]"#);
+        bench.consumer("S", "c", r#","filter_subject":"events.>""#);
+        bench.request("events.1", "hello");
+        let next = "$JS.API.CONSUMER.MSG.NEXT.S.c";
+        bench.world.listeners.push("waiting".to_owned());
+        bench.publish_in("$G", next, "waiting", "", r#"{"batch":10,"expires":30000000000}"#);
+        bench.settle();
+        assert_eq!(bench.payloads("waiting"), ["hello"]);
+        assert_eq!(bench.api("CONSUMER.DELETE.S.c", "")["success"], true);
+        let told = bench.world.sent.iter().find(|(to, ..)| to == "waiting").map(|(_, _, h, _)| h);
+        let told = String::from_utf8_lossy(told.expect("the request ends")).into_owned();
+        assert!(told.starts_with("NATS/1.0 409 Consumer Deleted\r\n"), "{told}");
+        let mut bench = bench.restarted(&disk);
+        assert_eq!(bench.api("CONSUMER.NAMES.S", "")["total"], 0);
+    }
+
+    #[test]
+    fn consumers_of_a_stream_are_counted_once_each() {
+        let mut server = TestServer::new();
+        server.stream(json!({
+            "name": "MAXC", "subjects": ["in.maxc.>"], "storage": "memory", "max_consumers": 2
+        }));
+        assert_eq!(server.info("MAXC")["config"]["max_consumers"], 2);
+        let pull = json!({
+            "durable_name": "maxc_foo", "filter_subject": "in.maxc.foo", "ack_policy": "explicit"
+        });
+        server.consumer("MAXC", pull.clone());
+        server.consumer("MAXC", pull);
+        let request = json!({
+            "stream_name": "MAXC", "config": {"durable_name": "maxc_baz", "ack_policy": "explicit"},
+            "action": "create"
+        });
+        for _ in 0..2 {
+            let created = server.api("CONSUMER.DURABLE.CREATE.MAXC.maxc_baz", &request);
+            assert!(created["error"].is_null(), "{created}");
+        }
+        let _inbox = server.subscribe("d");
+        assert_eq!(code(&server.create_consumer("MAXC", json!({"deliver_subject": "d"}))), 10026);
+    }
+
+    /// In the reference, a consumer's name that was too long deleted the stream called `obs` of the same account.
+    #[test]
+    fn a_consumer_that_is_refused_touches_nothing_else() {
+        let mut server = TestServer::new();
+        for name in ["obs", "S"] {
+            server.stream(json!({"name": name}));
+            server.publish(name, "");
+            server.consumer(name, json!({"durable_name": "C", "ack_policy": "explicit"}));
+        }
+        let long = "a".repeat(256);
+        for kind in ["durable_name", "name"] {
+            assert_eq!(code(&server.create_consumer("S", json!({kind: long}))), 10102);
+        }
+        // One that is there already keeps its messages.
+        let message = server.pull_one("S", "C");
+        server.ack(&message);
+        let again = json!({"durable_name": "C", "ack_policy": "none"});
+        assert_eq!(code(&server.create_consumer("S", again)), 10012);
+        assert_eq!(server.consumer_info("S", "C")["ack_floor"]["stream_seq"], 1);
+        server.restart();
+        assert_eq!((server.messages("obs"), server.messages("S")), (1, 1));
+        assert_eq!(server.consumer_info("obs", "C")["num_pending"], 1);
+        assert_eq!(server.consumer_info("S", "C")["ack_floor"]["stream_seq"], 1);
     }
 }

@@ -1,4 +1,6 @@
 //! Carrying out the effects of streams and consumers.
+//!
+//! Invariant: they are carried out in their order, and a bounded number in each turn.
 
 use super::notifications::Removal;
 use super::retention::Release;
@@ -330,5 +332,47 @@ impl StreamEntry {
     pub(crate) fn tick_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         self.with_consumer(id, cx, |entry, turn| entry.consumer.tick(turn));
         self.write_consumer(id, cx);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::deletion::{MESSAGES, with_unsent_acknowledgements};
+    use crate::shard::tests::turn_budget::sized;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn the_acknowledgements_of_one_sync_leave_in_short_turns_and_in_order() {
+        let mut bench = with_unsent_acknowledgements();
+        bench.publish_in("$G", "s", "stored", "", "x");
+        bench.settle();
+        let all =
+            (1..=MESSAGES + 1).map(|sequence| format!(r#"{{"stream":"s","seq":{sequence}}}"#));
+        assert!(all.eq(bench.sent_to("stored")));
+    }
+
+    /// Thousands of messages may expire at once, and each consumer is told of each of them.
+    #[test]
+    fn consumers_are_told_of_expired_messages_in_short_turns() {
+        const MAX_STEPS: u64 = 20_000;
+        for (storage, rest) in [
+            ("file", ""),
+            ("memory", ""),
+            ("memory", r#","allow_msg_ttl":true,"subject_delete_marker_ttl":1000000000000"#),
+        ] {
+            let mut bench = Bench::new();
+            bench.create("o", r#","storage":"memory""#);
+            let rest = format!(r#","storage":"{storage}","max_age":1000000000000{rest}"#);
+            sized(&mut bench, "s", &rest, 3_000, 1_000);
+            for number in 0..100 {
+                bench.consumer("s", &format!("c{number}"), r#","filter_subject":"s.*""#);
+            }
+            bench.now = Timestamp::from_nanos(bench.now.nanos() + 1_001_000_000_000);
+            let longest = bench.longest_turn("o", "", "x");
+            assert!(longest <= MAX_STEPS, "{storage}: {longest} steps in one turn");
+            let left = if rest.contains("marker") { 1_000 } else { 0 };
+            assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], left, "{rest}");
+            assert_eq!(bench.api("CONSUMER.INFO.s.c7", "")["num_pending"], left, "{rest}");
+        }
     }
 }

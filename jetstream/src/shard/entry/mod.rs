@@ -154,7 +154,7 @@ impl StreamEntry {
 
     /// The same as lists show it.
     pub fn listed_stream(&self, cx: &ShardContext<'_>) -> StreamInfo<StreamSourceInfo> {
-        self.stream_info(InfoOptions { cluster: true, ..InfoOptions::default() }, cx)
+        self.stream_info(InfoOptions::REPORTED, cx)
     }
 
     /// A consumer with its state; with `versions`, as responses show it.
@@ -351,7 +351,7 @@ impl StreamEntry {
     /// Applies a configuration that was given to the stream's store. It is too late to refuse it, even after an error.
     pub(crate) fn adopt_config(
         &mut self,
-        Updated { config, stored }: Updated,
+        (config, stored): Updated,
         cx: &mut ShardContext<'_>,
     ) -> Result<(), ApiError> {
         cx.catalog.assignments().assign(&self.account, &config);
@@ -407,56 +407,59 @@ impl StreamEntries {
     }
 
     /// The entry of a stream, or of a consumer's stream.
-    pub fn get(&self, id: impl Into<AssetId>) -> Option<&StreamEntry> {
+    pub(super) fn get(&self, id: impl Into<AssetId>) -> Option<&StreamEntry> {
         self.entries.get(&self.stream_of(id.into())?).map(Box::as_ref)
     }
 
-    pub fn get_mut(&mut self, id: impl Into<AssetId>) -> Option<&mut StreamEntry> {
+    pub(super) fn get_mut(&mut self, id: impl Into<AssetId>) -> Option<&mut StreamEntry> {
         self.split(Some(id.into())).0
     }
 
     /// An entry, and the index in which it registers its consumers.
     #[inline]
-    pub fn split(&mut self, id: Option<AssetId>) -> (Option<&mut StreamEntry>, &mut Parents) {
+    pub(super) fn split(
+        &mut self,
+        id: Option<AssetId>,
+    ) -> (Option<&mut StreamEntry>, &mut Parents) {
         let id = id.and_then(|id| self.stream_of(id));
         (id.and_then(|id| self.entries.get_mut(&id)).map(Box::as_mut), &mut self.parents)
     }
 
     /// Those of an account, by name.
-    pub fn of_account(&self, account: &Account) -> impl Iterator<Item = &StreamEntry> {
+    pub(super) fn of_account(&self, account: &Account) -> impl Iterator<Item = &StreamEntry> {
         account.streams.values().filter_map(|id| self.get(*id))
     }
 
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub fn consumer_count(&self) -> usize {
+    pub(super) fn consumer_count(&self) -> usize {
         self.parents.len()
     }
 
     /// In random order.
-    pub fn values(&self) -> impl Iterator<Item = &StreamEntry> {
+    pub(super) fn values(&self) -> impl Iterator<Item = &StreamEntry> {
         self.entries.values().map(Box::as_ref)
     }
 
-    pub fn insert(&mut self, entry: StreamEntry) {
+    pub(super) fn insert(&mut self, entry: StreamEntry) {
         self.entries.insert(entry.id, Box::new(entry));
     }
 
     /// Takes out an entry whose consumers have left.
-    pub fn remove(&mut self, id: StreamId) -> Option<Box<StreamEntry>> {
+    pub(super) fn remove(&mut self, id: StreamId) -> Option<Box<StreamEntry>> {
         self.entries.remove(&id).inspect(|entry| debug_assert!(entry.consumers.is_empty()))
     }
 
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         for entry in self.entries.values_mut() {
             entry.stream.clock_stepped(step);
             entry.consumers.clock_stepped(step);
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         for entry in self.values() {
             let (consumers, names) = (&entry.consumers, entry.consumers.by_name());
             for (name, id) in names {
@@ -479,4 +482,65 @@ impl StreamEntries {
 fn inbound(message: Incoming, from: Origin) -> Inbound {
     let Incoming { subject, reply, header, payload } = message;
     Inbound { subject, reply, header, payload, from }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::*;
+
+    #[test]
+    fn updates_move_subscriptions_and_limits() {
+        let mut bench = Bench::new();
+        bench.create("S", r#","subjects":["a","b"],"max_bytes":1000"#);
+        assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 1000);
+        let updated = bench.api(
+            "STREAM.UPDATE.S",
+            r#"{"name":"S","subjects":["b","c"],"allow_direct":true,"max_bytes":3000}"#,
+        );
+        assert_eq!(updated["config"]["max_bytes"], 3000);
+        assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 3000);
+        assert_eq!(bench.request_in("$G", "a", "", "x"), [] as [String; 0]);
+        assert_eq!(bench.request("c", "x"), r#"{"stream":"S","seq":1}"#);
+        let direct = bench.request("$JS.API.DIRECT.GET.S", r#"{"seq":1}"#);
+        assert!(direct.ends_with("\r\n\r\nx"), "{direct}");
+        let last = bench.request("$JS.API.DIRECT.GET.S.c", "");
+        assert!(last.contains("Nats-Sequence: 1\r\n"), "{last}");
+        bench.api("STREAM.DELETE.S", "");
+        assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 0);
+    }
+
+    /// Consumers went by the retention the stream had when they came: after an update to interest, what
+    /// they acknowledged stayed.
+    #[test]
+    fn updates_of_retention_reach_consumers() {
+        let mut bench = Bench::new();
+        bench.create("S", "");
+        bench.consumer("S", "c", "");
+        for n in 1..=4 {
+            bench.request("S", &n.to_string());
+        }
+        let messages =
+            |bench: &mut Bench| bench.api("STREAM.INFO.S", "")["state"]["messages"].clone();
+        let mut acked = 0;
+        let mut acknowledge = |bench: &mut Bench| {
+            acked += 1;
+            bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+            let ack = format!("$JS.ACK.S.c.1.{acked}.{acked}.0.0");
+            bench.publish_in("$G", &ack, "", "", "+ACK");
+            bench.settle();
+        };
+        acknowledge(&mut bench);
+        assert_eq!(messages(&mut bench), 4);
+        let update = |bench: &mut Bench, retention: &str| {
+            let body = format!(r#"{{"name":"S","retention":"{retention}"}}"#);
+            assert_eq!(code(&bench.api("STREAM.UPDATE.S", &body)), 0);
+        };
+        update(&mut bench, "interest");
+        assert_eq!(messages(&mut bench), 3, "the first was acknowledged");
+        acknowledge(&mut bench);
+        assert_eq!(messages(&mut bench), 2);
+        update(&mut bench, "limits");
+        acknowledge(&mut bench);
+        assert_eq!(messages(&mut bench), 2);
+    }
 }

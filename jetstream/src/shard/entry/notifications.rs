@@ -31,23 +31,23 @@ pub(super) struct Notifications {
 
 impl Notifications {
     /// Whether consumers are still checking a removal.
-    pub fn has_removal(&self) -> bool {
+    pub(super) fn has_removal(&self) -> bool {
         self.removal.is_some()
     }
 
     #[cfg(test)]
-    pub fn has_unaware(&self) -> bool {
+    pub(super) fn has_unaware(&self) -> bool {
         !self.unaware.is_empty()
     }
 
-    pub fn begin_removal(&mut self, removal: Removal, consumers: &ConsumerSet) {
+    pub(super) fn begin_removal(&mut self, removal: Removal, consumers: &ConsumerSet) {
         debug_assert!(!self.has_removal());
         self.removal = Some(Box::new((removal, consumers.ids().collect())));
     }
 
     /// Has the next consumer check a bounded number of its messages against the removal. Returns
     /// the consumer and that number; `None` if it is gone, or all have finished.
-    pub fn notify_removal(
+    pub(super) fn notify_removal(
         &mut self,
         consumers: &mut ConsumerSet,
         turn: &mut Turn<'_>,
@@ -69,14 +69,14 @@ impl Notifications {
     }
 
     /// Begins to notify the consumers of the stream's new retention policy.
-    pub fn begin_retention(&mut self, stream: &mut Stream, consumers: &ConsumerSet) {
+    pub(super) fn begin_retention(&mut self, stream: &mut Stream, consumers: &ConsumerSet) {
         self.unaware = consumers.ids().collect();
         stream.restart_interest(consumers.is_empty());
     }
 
     /// Notifies the next consumer of that policy, and the stream of that consumer's filters. Returns how many
     /// notifications that were; `None` if all consumers know.
-    pub fn notify_retention(
+    pub(super) fn notify_retention(
         &mut self,
         stream: &mut Stream,
         consumers: &mut ConsumerSet,

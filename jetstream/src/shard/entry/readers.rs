@@ -35,18 +35,18 @@ pub(crate) struct Readers {
 impl Readers {
     /// Whether a job should load blocks before `access`. Right after such a job the answer is no, so that a block
     /// which cannot be loaded, or does not stay, stops nothing for good.
-    pub fn needs_prefetch(&mut self, access: &Access<'_>, store: &mut dyn Store) -> bool {
+    pub(super) fn needs_prefetch(&mut self, access: &Access<'_>, store: &mut dyn Store) -> bool {
         let known = self.prefetched.iter().position(|known| known == access);
         known.map(|position| self.prefetched.remove(position)).is_none() && !store.is_cached(access)
     }
 
-    pub fn record_prefetch(&mut self, access: Access<'static>) {
+    pub(super) fn record_prefetch(&mut self, access: Access<'static>) {
         self.prefetched.truncate(MAX_PREFETCHED - 1);
         self.prefetched.insert(0, access);
     }
 
     /// Decides who may lease the store after a job of `reader`.
-    pub fn end_lease(&mut self, reader: Reader, queue: &mut StoreQueue) {
+    pub(super) fn end_lease(&mut self, reader: Reader, queue: &mut StoreQueue) {
         if reader != Reader::Message {
             queue.owe_turn();
             self.readers_first_until = (reader == Reader::Replica).then_some(0);
@@ -54,7 +54,7 @@ impl Readers {
     }
 
     /// Queues a reader that may still need a job.
-    pub fn push(&mut self, reader: Runnable, queue: &StoreQueue, ready: &mut RunQueue) {
+    pub(super) fn push(&mut self, reader: Runnable, queue: &StoreQueue, ready: &mut RunQueue) {
         ready.push(reader);
         if !queue.can_lend_to_reader()
             && let Some(until) = &mut self.readers_first_until
@@ -64,13 +64,13 @@ impl Readers {
     }
 
     /// Whether the replica may lease the store, if that `is_free`.
-    pub fn admits_replica(&mut self, is_free: bool, ready: &RunQueue) -> bool {
+    pub(super) fn admits_replica(&mut self, is_free: bool, ready: &RunQueue) -> bool {
         self.is_replica_refused = !is_free || self.readers_first_until > Some(ready.served());
         !self.is_replica_refused
     }
 
     /// Whether the engine's turn must end, so that the next reader does not take the store before a refused replica.
-    pub fn yields_to_replica(&mut self, queue: &StoreQueue) -> bool {
+    pub(super) fn yields_to_replica(&mut self, queue: &StoreQueue) -> bool {
         queue.can_lend_to_reader() && std::mem::take(&mut self.is_replica_refused)
     }
 }

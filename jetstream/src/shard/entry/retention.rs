@@ -1,6 +1,8 @@
 //! Removing the messages that no consumer of an interest or work-queue stream needs any more.
 //!
 //! A large range takes several turns, and messages for the stream wait until it is done.
+//!
+//! Invariant: a message goes only while no consumer needs it, and a work queue keeps what matches no consumer.
 
 use super::store_jobs::Cost;
 use crate::config::RetentionPolicy;
@@ -33,7 +35,7 @@ pub(crate) enum Release {
 
 impl Release {
     /// What [`StreamEntry::release_acked`] checks.
-    pub fn acked(first: StreamSequence, last: StreamSequence) -> Release {
+    pub(crate) fn acked(first: StreamSequence, last: StreamSequence) -> Release {
         Release::Range(Range { first, last, keeps_unwanted: false, prepared: None })
     }
 }
@@ -243,3 +245,6 @@ impl StreamEntry {
         self.pump_stream(cx);
     }
 }
+
+#[cfg(test)]
+mod tests;

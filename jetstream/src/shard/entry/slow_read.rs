@@ -6,6 +6,8 @@
 //! A reader that needs one task after the other must not keep the store to itself. So the messages and consumers that
 //! have waited for one of its tasks go before the next ([`super::readers`]). Only a get for the last messages of
 //! several subjects keeps the store, for at most 1,024 messages: its reply must be of one moment.
+//!
+//! Invariant: a message whose block a job has loaded is handled before any later one for its stream.
 
 use super::readers::Reader;
 use super::store_jobs::Cost;
@@ -176,5 +178,142 @@ impl StreamEntry {
             entry.readers.end_lease(borrower, &mut entry.queue);
             entry.queue_direct(get, cx);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::disk_jobs::{STORED, Watched, add_blocks, cold_stream};
+    use crate::shard::tests::*;
+
+    #[test]
+    fn gets_load_blocks_only_in_jobs() {
+        let gets: [(&str, &[usize]); 6] = [
+            (r#"{"seq":30}"#, &[29]),
+            (r#"{"last_by_subj":"S.7"}"#, &[57]),
+            (r#"{"seq":20,"next_by_subj":"S.7"}"#, &[57]),
+            (r#"{"start_time":"2023-11-14T22:13:50Z"}"#, &[30]),
+            (r#"{"seq":2,"batch":5,"next_by_subj":"*.7"}"#, &[7, 57]),
+            (r#"{"multi_last":["S.7","S.45"],"up_to_seq":60}"#, &[45, 57]),
+        ];
+        let disk = cold_stream(r#","max_msgs_per_subject":2"#, |_| {}).disk;
+        let started = || Watched::restarted(Arc::new(disk.fork(2)));
+        for (body, expected) in gets {
+            let mut watched = started();
+            watched.check_loads_in_jobs(body, |watched| watched.ask("DIRECT.GET.S", body));
+            assert_eq!(watched.numbers("answer"), expected, "{body}");
+            if let [number] = expected {
+                let mut watched = started();
+                watched.check_loads_in_jobs(body, |watched| watched.ask("STREAM.MSG.GET.S", body));
+                let response: Value =
+                    serde_json::from_str(&watched.bench.got("answer")[0]).expect("JSON");
+                assert_eq!(response["message"]["seq"], number + 1, "{body}");
+            }
+        }
+    }
+
+    #[test]
+    fn publishes_load_blocks_only_in_jobs_and_keep_their_order() {
+        let expects = "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 58\r\n\r\n";
+        let cases = [
+            (r#","max_msgs_per_subject":2"#, "", STORED),
+            (r#","max_msgs":100"#, "", STORED),
+            (r#","max_msgs_per_subject":9"#, expects, STORED + 2),
+        ];
+        for (config, header, left) in cases {
+            let mut watched = cold_stream(config, |_| {});
+            watched.check_loads_in_jobs(config, |watched| {
+                watched.bench.publish_in("$G", "S.7", "first", header, "x");
+                watched.bench.publish_in("$G", "S.45", "second", "", "x");
+            });
+            assert_eq!(watched.bench.got("first"), [r#"{"stream":"S","seq":101}"#], "{config}");
+            assert_eq!(watched.bench.got("second"), [r#"{"stream":"S","seq":102}"#], "{config}");
+            assert_eq!(watched.messages(), left, "{config}");
+        }
+    }
+
+    #[test]
+    fn a_block_that_cannot_be_loaded_holds_no_publish_back_for_good() {
+        let mut watched = cold_stream(r#","max_msgs":100"#, |_| {});
+        watched.disk.set_descriptors(Some(0));
+        watched.under_lock(|watched| watched.bench.publish_in("$G", "S.7", "answer", "", "x"));
+        assert_eq!(watched.bench.got("answer").len(), 1);
+    }
+
+    /// A reader that needed a task for each block had the store lent again before anything that waited was served.
+    #[test]
+    fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
+        let readers = [
+            ("CONSUMER.MSG.NEXT.S.slow", r#"{"batch":100,"no_wait":true}"#),
+            ("DIRECT.GET.S", r#"{"seq":1,"batch":100,"next_by_subj":"*.*"}"#),
+        ];
+        for (call, body) in readers {
+            let mut watched = cold_stream(r#","retention":"interest""#, |bench| {
+                bench.consumer("S", "slow", r#","filter_subject":"*.*""#);
+                bench.consumer("S", "other", "");
+            });
+            watched.bench.world.listeners.extend(["answer", "other"].map(str::to_owned));
+            watched.ask(call, body);
+            let mut is_sent = false;
+            while watched.bench.got("stored").is_empty() || watched.numbers("other").is_empty() {
+                watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+                let jobs = watched.bench.start_commit();
+                if !jobs.is_empty() && !std::mem::replace(&mut is_sent, true) {
+                    watched.bench.publish_in(
+                        "$G",
+                        "$JS.API.CONSUMER.MSG.NEXT.S.other",
+                        "other",
+                        "",
+                        "1",
+                    );
+                    watched.bench.publish_in("$G", "S.0", "stored", "", "x");
+                }
+                jobs.iter().for_each(|job| watched.run(job));
+            }
+            assert!(watched.numbers("answer").len() < STORED / 2, "{call}");
+            watched.settle();
+            assert_eq!(watched.numbers("answer"), Vec::from_iter(0..STORED), "{call}");
+        }
+    }
+
+    #[test]
+    fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
+        let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
+            bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
+            bench.request("S.rare", "first");
+            // One task searches a block or two, so three blocks would be too few.
+            add_blocks(bench, 2);
+        });
+        watched.bench.request("S.rare", "last");
+        watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
+        watched.bench.world.listeners.push("answer".to_owned());
+        watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
+        let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
+        let last = |watched: &Watched| watched.bench.engine.stream(id).map(|s| s.last_sequence());
+        let (before, mut tasks) = (last(&watched), 0);
+        while last(&watched) == before {
+            watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
+            for job in watched.bench.start_commit() {
+                tasks += 1;
+                if tasks == 1 {
+                    watched.bench.publish_in("$G", "S.0", "", "", "x");
+                }
+                watched.run(&job);
+            }
+        }
+        assert!(tasks <= 2 && watched.bench.got("answer").is_empty(), "{tasks} tasks came first");
+        watched.settle();
+        assert_eq!(watched.bench.got("answer"), ["last"]);
+    }
+
+    /// The reply went on in later turns. A put removed a listed message meanwhile, and the reply ended with 404.
+    #[test]
+    fn the_last_messages_of_many_subjects_are_those_of_one_moment() {
+        let mut watched = cold_stream(r#","max_msgs_per_subject":1"#, |_| {});
+        watched.ask("DIRECT.GET.S", r#"{"multi_last":["S.*"]}"#);
+        watched.bench.publish_in("$G", "S.49", "stored", "", "x");
+        watched.settle();
+        assert_eq!(watched.numbers("answer"), Vec::from_iter(STORED / 2..STORED));
+        assert_eq!(watched.bench.got("stored").len(), 1);
     }
 }

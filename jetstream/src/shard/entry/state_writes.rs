@@ -32,7 +32,7 @@ pub(crate) struct StateWrites {
 }
 
 impl StateWrites {
-    pub fn record_write(&mut self, consumer: ConsumerId, job: &Arc<DiskJob>) {
+    pub(super) fn record_write(&mut self, consumer: ConsumerId, job: &Arc<DiskJob>) {
         while self.writes.front().is_some_and(|(_, job)| job.strong_count() == 0) {
             self.writes.pop_front();
         }
@@ -40,18 +40,18 @@ impl StateWrites {
     }
 
     /// Whether a job is writing the files of this consumer, or of any consumer of this stream.
-    pub fn is_saving(&self, id: AssetId) -> bool {
+    pub(super) fn is_saving(&self, id: AssetId) -> bool {
         self.running.iter().any(|saved| id.consumer().is_none_or(|id| id == *saved))
     }
 
     /// Whether the preparation of a consumer's scale-down may start.
-    pub fn has_room_for(&self, id: ConsumerId) -> bool {
+    pub(super) fn has_room_for(&self, id: ConsumerId) -> bool {
         self.running.len() < MAX_SAVING && !self.running.contains(&id)
     }
 
     /// Returns the job that stops `former`, writes the committed state of a replica, runs `after_write`
     /// and opens the files again. [`StateWrites::end`] must follow.
-    pub fn begin<F: FnOnce() -> StoreResult<()>>(
+    pub(super) fn begin<F: FnOnce() -> StoreResult<()>>(
         &mut self,
         (id, replica): (ConsumerId, &mut Consumer),
         files: ConsumerFiles,
@@ -89,20 +89,20 @@ impl StateWrites {
         (if is_large { JobClass::Long } else { JobClass::Short }, save)
     }
 
-    pub fn end(&mut self, id: ConsumerId) {
+    pub(super) fn end(&mut self, id: ConsumerId) {
         self.running.retain(|consumer| *consumer != id);
     }
 
     /// Keeps the outcome of a conversion's job until its assignment is carried out again.
-    pub fn keep_result(&mut self, id: ConsumerId, saved: StoreResult<ConsumerStore>) {
+    pub(super) fn keep_result(&mut self, id: ConsumerId, saved: StoreResult<ConsumerStore>) {
         self.result = Some(Box::new((id, saved)));
     }
 
-    pub fn take_result(&mut self, id: ConsumerId) -> Option<StoreResult<ConsumerStore>> {
+    pub(super) fn take_result(&mut self, id: ConsumerId) -> Option<StoreResult<ConsumerStore>> {
         self.result.take_if(|result| result.0 == id).map(|result| result.1)
     }
 
-    pub fn forget_result(&mut self) {
+    pub(super) fn forget_result(&mut self) {
         self.result = None;
     }
 }

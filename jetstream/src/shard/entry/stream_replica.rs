@@ -5,12 +5,14 @@
 //! committed entries to [`Shard::replica`](crate::shard::Shard::replica) while
 //! [`Shard::can_apply`](crate::shard::Shard::can_apply), with [`StreamEntry::end_applying`] after
 //! each run.
+//!
+//! Invariant: nothing is applied while a job has the store, or while the work of an earlier entry is unfinished.
 
 use super::store_jobs::Cost;
 use crate::api::error::ApiError;
 use crate::api::subjects::{Call, StreamCall};
 use crate::config::{StorageType, StreamConfig};
-use crate::shard::assets::update::store_config;
+use crate::shard::assets::update::StreamUpdate;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
 use crate::store::deletes::ReplicatedState;
@@ -55,7 +57,8 @@ impl StreamEntry {
         if *self.stream.config() == config && has_limits {
             return Poll::Ready(Ok(()));
         }
-        let update = store_config(&self.stream, config, follows_log, cx.now);
+        let (update, now) = (StreamUpdate::new(&self.stream, config, follows_log), cx.now);
+        let update = move |store: &mut dyn Store| update.store(store, now);
         if !self.changes_slowly() || self.is_busy() {
             let updated = update(self.stream.store());
             return Poll::Ready(self.adopt_config(updated, cx));
@@ -384,5 +387,92 @@ impl StreamEntry {
         let goes_on = self.stream.retention_scan_step(has_consumers, demand, cx.now);
         self.pump_stream(cx);
         goes_on
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::StreamEntry;
+    use crate::shard::tests::disk_jobs::Watched;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
+        let mut watched = Watched::new();
+        watched.bench.create("S", r#","max_bytes":100000"#);
+        let header = |id: u32| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+        for id in 0..4 {
+            watched.bench.request_in("$G", "S", &header(id), &"x".repeat(20_000));
+        }
+        watched.bench.after(30);
+        let before = watched.disk.bytes_read();
+        let Bench { engine, world, now, .. } = &mut watched.bench;
+        let id = engine.hosted("$G", "S").expect("the stream");
+        engine
+            .with_stream(id, *now, world, StreamEntry::replicate_stream)
+            .expect("it runs")
+            .expect("synced");
+        engine.with_stream(id, *now, world, StreamEntry::release_replica).expect("it runs");
+        let read = watched.disk.bytes_read() - before;
+        assert!(read < 50_000, "{read} bytes");
+        let response = watched.bench.request_in("$G", "S", &header(0), "x");
+        assert_eq!(response, [r#"{"stream":"S","seq":1,"duplicate": true}"#]);
+    }
+
+    #[test]
+    fn a_replica_applies_removals_without_syncing_outside_jobs() {
+        use crate::shard::{ShardContext, ShardEvent};
+        use crate::store::PurgeRequest;
+        use crate::store::deletes::ReplicatedState;
+        use crate::store::filter::SubjectFilter;
+        use crate::types::StreamSequence;
+        use std::task::Poll;
+
+        /// Returns whether the change is applied, or else a job has begun.
+        type Change = fn(&mut StreamEntry, &mut ShardContext<'_>) -> Poll<bool>;
+        const FOURTH: StreamSequence = StreamSequence::new(4);
+        let changes: [Change; 4] = [
+            |it, cx| it.remove_committed(FOURTH, true, cx).map(|removed| removed == Ok(Ok(1))),
+            |it, cx| it.remove_committed(FOURTH, false, cx).map(|removed| removed == Ok(Ok(1))),
+            |it, cx| {
+                let purge = PurgeRequest { filter: SubjectFilter::All, below: FOURTH, keep: 0 };
+                it.purge_committed(purge, cx).map(|removed| removed == Ok(Ok(1)))
+            },
+            |it, cx| {
+                let state =
+                    ReplicatedState { first: FOURTH, last: FOURTH.next(), ..Default::default() };
+                it.follow_snapshot(&state, cx).map(|followed| followed.is_ok())
+            },
+        ];
+        for (number, change) in changes.into_iter().enumerate() {
+            let mut watched = Watched::new();
+            watched.bench.create("S", r#","max_msgs":3"#);
+            (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
+            let Bench { engine, world, now, .. } = &mut watched.bench;
+            let id = engine.hosted("$G", "S").expect("the stream");
+            engine
+                .with_stream(id, *now, world, StreamEntry::replicate_stream)
+                .expect("it runs")
+                .expect("synced");
+            engine
+                .with_stream(id, *now, world, |it, cx| it.lead_stream(true, cx))
+                .expect("it runs");
+            let work = watched.under_lock(|watched| {
+                watched.settle();
+                let Bench { engine, world, now, .. } = &mut watched.bench;
+                let applied = engine.with_stream(id, *now, world, change).expect("it runs");
+                watched.settle();
+                let is_applied = match (applied, watched.bench.engine.outbox().poll_event()) {
+                    (Poll::Ready(is_applied), None) => is_applied,
+                    (Poll::Pending, Some(ShardEvent::Removed(_, removed))) => removed == Ok(Ok(1)),
+                    (Poll::Pending, Some(ShardEvent::Followed(_, followed))) => followed.is_ok(),
+                    _ => false,
+                };
+                assert!(is_applied, "change {number}");
+            });
+            assert_eq!(work.syncs, 0, "change {number}");
+            let state = watched.bench.engine.stream(id).map(|it| it.state()).expect("the stream");
+            assert_eq!(state.messages, 2, "change {number}");
+        }
     }
 }

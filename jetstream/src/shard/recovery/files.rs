@@ -1,5 +1,7 @@
 //! Opening stored streams and consumers. This needs no engine state, so that at start-up the driver's threads can open
 //! many streams at once.
+//!
+//! Invariant: a stream's metadata is used only if its checksum matches, and a name in a file is used only if it is a file name.
 
 use super::paths;
 use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
@@ -16,10 +18,8 @@ use crate::store::file::record::NamedHash;
 use crate::store::file::{FileStore, FileStoreOptions};
 use crate::store::limits::{Limits, raises_age};
 use crate::store::memory::MemoryStore;
-use crate::stream::RecentIds;
-use crate::util::parallel::{ParallelFor, all_of, on_half};
+use crate::util::parallel::{ParallelFor, on_half};
 use crate::util::time::{DateTime, Timestamp};
-use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ pub(crate) struct FoundStream {
 
 impl FoundStream {
     /// Whether the stream and all consumers in `dir` are readable, supported and correctly named.
-    fn can_run(&self, dir: &Path) -> bool {
+    pub(crate) fn can_run(&self, dir: &Path) -> bool {
         let is_fine = |found: &Result<StoredConsumer, String>| {
             found.as_ref().is_ok_and(|consumer| {
                 consumer.offline.is_none() && consumer.name == consumer.meta.name
@@ -58,81 +58,6 @@ impl FoundStream {
         self.offline.is_none()
             && dir.file_name().is_some_and(|name| name == self.meta.config.name.as_str())
             && self.consumers.iter().all(is_fine)
-    }
-}
-
-/// A stream's store with the configuration it was opened with, and its consumers' stores. These are large and may be
-/// many, so they share one allocation, which leaves no holes in the heap when it is freed.
-struct OpenedStream {
-    account: String,
-    config: StreamConfig,
-    store: Option<StoreResult<Box<dyn Store>>>,
-    ids: Option<Box<RecentIds>>,
-    consumers: HashMap<String, ConsumerStore>,
-}
-
-/// Stores that were opened ahead of the engine, by stream. A store that is missing here, or was opened with a different
-/// configuration, is opened when it is needed.
-#[derive(Default)]
-pub(crate) struct Opened(BTreeMap<String, OpenedStream>);
-
-impl Opened {
-    /// Consumers of one stream.
-    pub fn consumers(account: &str, config: &StreamConfig, stores: Vec<ConsumerStore>) -> Opened {
-        let by_name = stores.into_iter().map(|store| (store.config().name.clone(), store));
-        let stream = OpenedStream {
-            account: account.to_owned(),
-            config: config.clone(),
-            store: None,
-            ids: None,
-            consumers: by_name.collect(),
-        };
-        Opened(BTreeMap::from([(config.name.clone(), stream)]))
-    }
-
-    /// The store of one stream.
-    pub fn stream(
-        account: &str,
-        config: StreamConfig,
-        mut store: StoreResult<Box<dyn Store>>,
-        now: Timestamp,
-    ) -> Opened {
-        let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
-        let (name, account) = (config.name.clone(), account.to_owned());
-        let stream =
-            OpenedStream { account, config, store: Some(store), ids, consumers: HashMap::new() };
-        Opened(BTreeMap::from([(name, stream)]))
-    }
-
-    fn of(&mut self, account: &str, stream: &str) -> Option<&mut OpenedStream> {
-        self.0.get_mut(stream).filter(|opened| opened.account == account)
-    }
-
-    /// The store of a stream.
-    pub fn take_stream(
-        &mut self,
-        account: &str,
-        config: &StreamConfig,
-    ) -> Option<StoreResult<Box<dyn Store>>> {
-        let opened = self.of(account, &config.name)?;
-        if opened.config == *config { opened.store.take() } else { None }
-    }
-
-    /// The recent message ids of a stream, if they were read with its store.
-    pub fn take_ids(&mut self, account: &str, stream: &str) -> Option<Box<RecentIds>> {
-        self.of(account, stream)?.ids.take()
-    }
-
-    /// The store of a consumer.
-    pub fn take_consumer(
-        &mut self,
-        account: &str,
-        stream: &str,
-        name: &str,
-        config: &ConsumerConfig,
-    ) -> Option<ConsumerStore> {
-        let store = self.of(account, stream)?.consumers.remove(name)?;
-        (store.config() == config).then_some(store)
     }
 }
 
@@ -217,7 +142,7 @@ impl Files {
         if config.storage == StorageType::Memory {
             return Ok(Box::new(MemoryStore::new(config.clone())?));
         }
-        let dir = paths::stream(&self.settings.store_dir, account, &config.name);
+        let dir = self.settings.paths().stream(account, &config.name);
         let mut options = self.options(account, dir, created);
         // The account's directory, and `streams` in it.
         options.unsynced_parents = if are_parents_durable { 0 } else { 2 };
@@ -251,7 +176,7 @@ impl Files {
         account: &str,
         stream: &StreamConfig,
     ) -> Arc<ConsumerDirectory> {
-        let dir = paths::stream(&self.settings.store_dir, account, &stream.name);
+        let dir = self.settings.paths().stream(account, &stream.name);
         self.consumer_directory_in(&dir, account, stream)
     }
 
@@ -274,71 +199,6 @@ impl Files {
             encryption: self.settings.encryption(account),
             random: Box::new(move |bytes| secrets().fill(bytes)),
         })
-    }
-
-    /// Reads these stream directories of an account, and opens the streams that can run as they are, each with its
-    /// consumers. The caller opens any other stream itself, and gets the error then.
-    pub(crate) fn open_together(
-        &self,
-        account: &str,
-        dirs: &[PathBuf],
-        now: Timestamp,
-    ) -> (Vec<Result<FoundStream, String>>, Opened) {
-        let mut found = all_of(&self.parallel_for, dirs, |dir| self.find_stream(account, dir));
-        let listed = all_of(&self.parallel_for, dirs, |dir| self.consumer_dirs(dir));
-        let places: Vec<(usize, PathBuf)> = listed
-            .into_iter()
-            .enumerate()
-            .flat_map(|(at, l)| l.into_iter().map(move |d| (at, d)))
-            .collect();
-        let consumers = all_of(&self.parallel_for, &places, |(at, dir)| match &found[*at] {
-            Ok(stream) => Some(self.find_consumer(account, &stream.meta.config.name, dir)),
-            Err(_) => None,
-        });
-        for ((at, _), consumer) in places.iter().zip(consumers) {
-            if let (Ok(stream), Some(consumer)) = (&mut found[*at], consumer) {
-                stream.consumers.push(consumer);
-            }
-        }
-        let runnable: Vec<&FoundStream> = found
-            .iter()
-            .zip(dirs)
-            .filter_map(|(found, dir)| found.as_ref().ok().filter(|found| found.can_run(dir)))
-            .collect();
-        let stores = all_of(&self.parallel_for, &runnable, |stream| {
-            let config = repaired(stream.meta.config.clone());
-            let mut store = self.open_store(account, &config, stream.meta.created, now);
-            let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
-            (config, store, ids)
-        });
-        let mut opened = BTreeMap::new();
-        let mut consumers = Vec::new();
-        for (stream, (config, store, ids)) in runnable.into_iter().zip(stores) {
-            let directory = self.consumer_directory(account, &config);
-            for meta in stream.consumers.iter().flatten().map(|consumer| &consumer.meta) {
-                consumers.push((directory.clone(), config.storage, meta));
-            }
-            let account = account.to_owned();
-            let count = stream.consumers.len();
-            let stream = OpenedStream {
-                account,
-                config,
-                store: Some(store),
-                ids,
-                consumers: HashMap::with_capacity(count),
-            };
-            opened.insert(stream.config.name.clone(), stream);
-        }
-        let stores = all_of(&self.parallel_for, &consumers, |(directory, storage, meta)| {
-            let ConsumerMeta { created, name, config } = meta;
-            open_consumer(directory, *storage, name, *created, config.clone()).ok()
-        });
-        for ((directory, _, meta), store) in consumers.into_iter().zip(stores) {
-            if let (Some(stream), Some(store)) = (opened.get_mut(&directory.stream), store) {
-                stream.consumers.insert(meta.name.clone(), store);
-            }
-        }
-        (found, Opened(opened))
     }
 
     /// Reads a stream's directory, except its consumers.
@@ -504,4 +364,65 @@ pub(crate) fn repaired(mut config: StreamConfig) -> StreamConfig {
         config.duplicate_window = 0;
     }
     config
+}
+
+#[cfg(test)]
+mod tests {
+
+    use crate::shard::tests::crash_points::interrupt_everywhere;
+    use crate::shard::tests::damage::{reconfigure, write};
+    use crate::shard::tests::test_server::TestServer;
+    use crate::shard::tests::*;
+    use serde_json::json;
+
+    /// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the stream
+    /// was not found any more.
+    #[test]
+    fn a_stream_is_there_whenever_its_update_is_cut_short() {
+        let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
+        interrupt_everywhere("STREAM.UPDATE.S", update, |bench, response, context| {
+            let info = bench.api("STREAM.INFO.S", "");
+            assert_eq!(info["state"]["messages"], 2, "{context}: {info}");
+            let is_new = info["config"]["description"] == "new";
+            assert!(is_new || response.is_none(), "{context}: {info}");
+            assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["name"], "c", "{context}");
+        });
+    }
+
+    #[test]
+    fn stream_without_its_meta_files_is_told_of_and_found_when_created_again() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+        server.publish_many("foo", 10);
+        server.down_while(|disk| {
+            write(disk, "meta.inf", b"");
+            write(disk, "meta.sum", b"");
+        });
+        assert_eq!(code(&server.api("STREAM.INFO.TEST", "")), 10059);
+        let broken = "JetStream stream '$G > TEST' could not be recovered".to_owned();
+        let unhealthy = server.engine.check_health("", "", "").expect_err("a stream is missing");
+        assert_eq!(unhealthy.iter().map(|u| u.error.as_str()).collect::<Vec<_>>(), [broken]);
+        assert!(!unhealthy[0].missing);
+        server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+        assert_eq!(server.messages("TEST"), 10);
+        server.restart();
+        assert_eq!(server.messages("TEST"), 10);
+        assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+    }
+
+    #[test]
+    fn stored_configurations_that_would_be_refused_are_repaired() {
+        let mut server = TestServer::new();
+        server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
+        server.down_while(|disk| reconfigure(disk, &json!({"subjects": ["foo", "bar", " baz "]})));
+        assert_eq!(server.info("TEST")["config"]["subjects"].as_array().map(Vec::len), Some(3));
+        server.api("STREAM.DELETE.TEST", "");
+
+        server.stream(json!({"name": "S", "subjects": ["foo"]}));
+        server.stream(json!({"name": "TEST", "mirror": {"name": "S"}}));
+        server.down_while(|disk| reconfigure(disk, &json!({"subjects": ["foo", "bar", "baz"]})));
+        let info = server.info("TEST");
+        assert_eq!(info["config"]["mirror"]["name"], "S");
+        assert!(info["config"]["subjects"].as_array().is_none_or(Vec::is_empty), "{info}");
+    }
 }

@@ -1,8 +1,11 @@
 //! Recovery of stored streams and consumers.
+//!
+//! Invariant: a stream takes no message before all its consumers run.
 
 pub(crate) mod files;
 pub(crate) mod inventory;
 pub(crate) mod open;
+pub(crate) mod opened;
 pub(crate) mod paths;
 
 use super::assets::offline::{OfflineStream, StoredConsumer};
@@ -13,8 +16,9 @@ use crate::shard::assets::staging::FileStaging;
 use crate::shard::{ShardContext, StreamId};
 use crate::text;
 use crate::util::time::Timestamp;
-use files::{FoundStream, Opened, repaired};
+use files::{FoundStream, repaired};
 use open::{OpenedAccount, OpeningClaim};
+use opened::Opened;
 use std::path::PathBuf;
 
 /// Streams whose files are opened together, before the engine takes them over.
@@ -101,7 +105,7 @@ impl Shard {
             return;
         }
         for (number, paths) in dirs.paths.chunks(OPENED_TOGETHER).enumerate() {
-            let (found, opened) = self.files.open_together(account, paths, now);
+            let (found, opened) = Opened::together(&self.files, account, paths, now);
             let mut recovery = recovery(paths, found, opened, number * OPENED_TOGETHER, None);
             while self.recover_step(account, &mut recovery, now, out) {}
         }
@@ -217,3 +221,6 @@ impl Shard {
         Ok(Some(Starting { id, path, consumers: consumers.into_iter(), messages }))
     }
 }
+
+#[cfg(test)]
+mod tests;

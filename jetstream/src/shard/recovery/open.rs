@@ -10,8 +10,8 @@
 //! In a cluster, streams are opened one by one as they are assigned: see
 //! [`Shard::host_stream`](crate::shard::Shard::host_stream).
 
-use super::files::{Files, FoundStream, Opened};
-use super::paths;
+use super::files::{Files, FoundStream};
+use super::opened::Opened;
 use crate::config::StreamMeta;
 use crate::disk::remove_dir_if_exists;
 use crate::shard::catalog::Catalog;
@@ -68,7 +68,7 @@ pub(crate) struct StreamDirs {
 impl Files {
     /// Lists a shard's streams of an account, and removes those whose deletion was cut short.
     pub(crate) fn stream_dirs(&self, account: &str, shard: ShardId) -> StreamDirs {
-        let dir = paths::streams(&self.settings().store_dir, account);
+        let dir = self.settings().paths().streams(account);
         let mut dirs = StreamDirs::default();
         for entry in self.disk().list(&dir).unwrap_or_default() {
             let deleted = entry.name.strip_prefix('.');
@@ -92,7 +92,7 @@ impl AccountOpener {
         let (claim, files) = (self.claim, self.files);
         claim.catalog.await_directory_removal();
         let dirs = files.stream_dirs(&claim.account, claim.shard);
-        let (found, opened) = files.open_together(&claim.account, &dirs.paths, now);
+        let (found, opened) = Opened::together(&files, &claim.account, &dirs.paths, now);
         OpenedAccount { dirs, found, opened, claim }
     }
 

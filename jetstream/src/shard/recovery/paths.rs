@@ -1,40 +1,62 @@
 //! Paths in the store directory.
+//!
+//! Invariant: they are those of a Go server, so that either can take over the other's directory.
 
 use std::path::{Path, PathBuf};
 
-const STREAMS: &str = "streams";
-const CONSUMERS: &str = "obs";
-const SNAPSHOTS: &str = "__snapshots__";
-const BATCHES: &str = "batches";
 /// The label under which the directory of a purged account is hidden until it is removed.
 pub(crate) const PURGED: &str = "purged";
 
-/// The directory of an account.
-pub(crate) fn account(store: &Path, account: &str) -> PathBuf {
-    store.join(account)
+/// The paths below one store directory.
+#[derive(Clone, Copy)]
+pub(crate) struct StorePaths<'a>(&'a Path);
+
+impl StorePaths<'_> {
+    pub(crate) fn new(store_dir: &Path) -> StorePaths<'_> {
+        StorePaths(store_dir)
+    }
+
+    pub(crate) fn account(self, account: &str) -> PathBuf {
+        self.0.join(account)
+    }
+
+    pub(crate) fn streams(self, account: &str) -> PathBuf {
+        self.account(account).join("streams")
+    }
+
+    /// Where archives of an account are unpacked before they become streams.
+    pub(crate) fn snapshots(self, account: &str) -> PathBuf {
+        self.account(account).join("__snapshots__")
+    }
+
+    pub(crate) fn stream(self, account: &str, name: &str) -> PathBuf {
+        self.streams(account).join(name)
+    }
+
+    pub(crate) fn consumers(self, account: &str, stream: &str) -> PathBuf {
+        consumers(&self.stream(account, stream))
+    }
 }
 
-/// The directory of an account's streams.
-pub(crate) fn streams(store: &Path, account: &str) -> PathBuf {
-    store.join(account).join(STREAMS)
-}
-
-/// The directory where archives of an account are unpacked before they become streams.
-pub(crate) fn snapshots(store: &Path, account: &str) -> PathBuf {
-    store.join(account).join(SNAPSHOTS)
-}
-
-/// The directory of a stream.
-pub(crate) fn stream(store: &Path, account: &str, name: &str) -> PathBuf {
-    streams(store, account).join(name)
-}
-
-/// The directory of a stream's consumers.
+/// The directory of the consumers of a stream, wherever that is.
 pub(crate) fn consumers(stream: &Path) -> PathBuf {
-    stream.join(CONSUMERS)
+    stream.join("obs")
 }
 
-/// The directory of a stream's unfinished batches.
+/// The directory of its unfinished batches.
 pub(crate) fn batches(stream: &Path) -> PathBuf {
-    stream.join(BATCHES)
+    stream.join("batches")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_layout_is_that_of_the_reference() {
+        let paths = StorePaths::new(Path::new("/js"));
+        assert_eq!(paths.consumers("A", "S"), Path::new("/js/A/streams/S/obs"));
+        assert_eq!(batches(&paths.stream("A", "S")), Path::new("/js/A/streams/S/batches"));
+        assert_eq!(paths.snapshots("A"), Path::new("/js/A/__snapshots__"));
+    }
 }

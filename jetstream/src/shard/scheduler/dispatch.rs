@@ -1,5 +1,7 @@
 //! Dispatches the input in a stream's [`StoreQueue`](super::store_queue::StoreQueue) once the stream
 //! has caught up.
+//!
+//! Invariant: a stream's input is handled in the order in which it came, also across the stream's creation and deletion.
 
 use super::job::Continuation;
 use super::run_queue::{Progress, Runnable};
@@ -18,7 +20,7 @@ use serde_json::Value;
 const MAX_DISPATCHED_PER_TURN: usize = 256;
 
 impl Input {
-    pub fn message(
+    pub(crate) fn message(
         target: Target,
         account: &str,
         message: Incoming,
@@ -172,5 +174,45 @@ pub(crate) fn resume_first(
             entry.queue.push_front(Input::Resume(rest), cx.backlog);
         }
         entry => rest(entry, cx),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::deletion::crowded;
+    use crate::shard::tests::*;
+
+    #[test]
+    fn no_request_overtakes_those_that_waited_for_a_deletion() {
+        let mut bench = crowded(&Arc::new(SimDisk::new(1)));
+        bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "", "", "");
+        for _ in 0..1_000 {
+            bench.publish_in("$G", "$JS.API.STREAM.INFO.s", "", "", "");
+        }
+        bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "again", "", "");
+        while bench.engine.has_streams("$G") {
+            bench.engine.work(bench.now, &mut bench.world);
+        }
+        assert!(bench.sent_to("again").is_empty());
+        assert_eq!(bench.create("s", "")["did_create"], true);
+        assert_eq!(code(&bench.json_to("again")[0]), 10059);
+        assert_eq!(bench.request("s", "x"), r#"{"stream":"s","seq":1}"#);
+        assert_eq!(bench.engine.backlog.bytes(), 0);
+    }
+
+    #[test]
+    fn no_publish_overtakes_the_requests_behind_a_creation_that_ends_a_turn() {
+        let mut bench = crowded(&Arc::new(SimDisk::new(1)));
+        bench.world.is_turn_over = true;
+        for (call, body) in [("DELETE", ""), ("CREATE", r#"{"name":"s"}"#), ("PURGE", "")] {
+            bench.publish_in("$G", &format!("$JS.API.STREAM.{call}.s"), call, "", body);
+        }
+        while bench.engine.streams.consumer_count() > 0 {
+            bench.engine.work(bench.now, &mut bench.world);
+        }
+        bench.create_files();
+        assert!(bench.engine.has_streams("$G") && bench.sent_to("PURGE").is_empty());
+        assert_eq!(bench.request("s", "x"), r#"{"stream":"s","seq":1}"#);
+        assert_eq!(bench.json_to("PURGE")[0]["purged"], 0);
     }
 }

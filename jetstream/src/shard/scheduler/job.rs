@@ -169,3 +169,23 @@ pub(crate) enum Outcome {
     Flushed(SmallVec<[AssetId; 1]>),
     Call(Continuation),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    #[test]
+    fn work_runs_once_and_its_result_is_taken_once() {
+        let runs = Arc::new(AtomicUsize::new(0));
+        let counted = runs.clone();
+        let work = move || counted.fetch_add(1, Ordering::Relaxed);
+        let job = Job::new(JobClass::Short, work, |_, _, _, _| {});
+        job.run();
+        job.run();
+        assert!(job.take_outcome().is_some());
+        job.run();
+        assert!(job.take_outcome().is_none());
+        assert_eq!(runs.load(Ordering::Relaxed), 1);
+    }
+}

@@ -39,7 +39,7 @@ pub(crate) struct JobQueue {
 impl JobQueue {
     /// Queues a job, or adds it to one with which it can share a sync. Accounts take turns with their
     /// long jobs and unlinks.
-    pub fn push(&mut self, account: &str, mut job: Job) {
+    pub(crate) fn push(&mut self, account: &str, mut job: Job) {
         let queue = match job.class() {
             JobClass::Sync | JobClass::Short | JobClass::Maintenance => &mut self.short,
             JobClass::StateWrite | JobClass::ArchiveRead => &mut self.writes,
@@ -52,7 +52,7 @@ impl JobQueue {
     }
 
     /// Whether a thread would find a job, or a stream whose maintenance is due.
-    pub fn has_next(&self) -> bool {
+    pub(crate) fn has_next(&self) -> bool {
         !self.short.is_empty()
             || (!self.writes.is_empty() && self.writing < MAX_WRITING)
             || (!self.maintenance_due.is_empty() && self.can_maintain())
@@ -61,7 +61,7 @@ impl JobQueue {
     }
 
     /// The next job that goes before maintenance.
-    pub fn pop_urgent(&mut self) -> Option<Job> {
+    pub(crate) fn pop_urgent(&mut self) -> Option<Job> {
         let overdue = self.long.pop_overdue().or_else(|| self.unlinks.pop_overdue());
         overdue.or_else(|| self.short.pop_front()).or_else(|| {
             let job = if self.writing < MAX_WRITING { self.writes.pop_front() } else { None };
@@ -71,12 +71,12 @@ impl JobQueue {
     }
 
     /// The next job that goes after maintenance.
-    pub fn pop_long(&mut self) -> Option<Job> {
+    pub(crate) fn pop_long(&mut self) -> Option<Job> {
         self.long.pop().or_else(|| self.unlinks.pop())
     }
 
     /// Frees the place of a job that has run.
-    pub fn finished(&mut self, class: JobClass) {
+    pub(crate) fn finished(&mut self, class: JobClass) {
         let running = match class {
             JobClass::Sync | JobClass::Short => return,
             JobClass::StateWrite | JobClass::ArchiveRead => &mut self.writing,
@@ -88,33 +88,33 @@ impl JobQueue {
     }
 
     /// Whether an unlink of the account waits for a thread.
-    pub fn has_unlinks(&self, account: &str) -> bool {
+    pub(crate) fn has_unlinks(&self, account: &str) -> bool {
         self.unlinks.accounts.iter().any(|(name, _)| name == account)
     }
 
     /// Records that a stream's maintenance is due.
-    pub fn push_maintenance(&mut self, stream: StreamId, since: Timestamp) {
+    pub(crate) fn push_maintenance(&mut self, stream: StreamId, since: Timestamp) {
         self.maintenance_due.push_back((stream, since));
     }
 
     /// Whether another store may begin its maintenance.
-    pub fn can_maintain(&self) -> bool {
+    pub(crate) fn can_maintain(&self) -> bool {
         self.maintaining < MAX_MAINTENANCE
     }
 
     /// The next stream whose maintenance is due and may begin.
-    pub fn pop_maintenance(&mut self) -> Option<(StreamId, Timestamp)> {
+    pub(crate) fn pop_maintenance(&mut self) -> Option<(StreamId, Timestamp)> {
         if self.can_maintain() { self.maintenance_due.pop_front() } else { None }
     }
 
     /// Counts a maintenance job from its creation, since it has the store already.
-    pub fn begin_maintenance(&mut self) {
+    pub(crate) fn begin_maintenance(&mut self) {
         self.maintaining += 1;
     }
 
     /// Takes the first job of [`JobClass::Short`], and leaves the syncs before it.
     #[cfg(test)]
-    pub fn pop_short(&mut self) -> Option<Job> {
+    pub(crate) fn pop_short(&mut self) -> Option<Job> {
         self.short.remove(self.short.iter().position(|job| job.class() == JobClass::Short)?)
     }
 

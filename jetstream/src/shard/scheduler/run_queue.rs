@@ -47,39 +47,39 @@ pub(crate) struct RunQueue {
 }
 
 impl RunQueue {
-    pub fn push(&mut self, runnable: Runnable) {
+    pub(crate) fn push(&mut self, runnable: Runnable) {
         self.ready.push_back(runnable);
     }
 
     /// Moves work here that was parked at a stream.
-    pub fn wake(&mut self, parked: &mut Vec<Runnable>) {
+    pub(crate) fn wake(&mut self, parked: &mut Vec<Runnable>) {
         self.ready.extend(parked.drain(..));
     }
 
-    pub fn pop(&mut self) -> Option<Runnable> {
+    pub(crate) fn pop(&mut self) -> Option<Runnable> {
         self.ready.pop_front().inspect(|_| self.served += 1)
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ready.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ready.is_empty()
     }
 
     /// How many were ever taken.
-    pub fn served(&self) -> u64 {
+    pub(crate) fn served(&self) -> u64 {
         self.served
     }
 
     /// How many were ever queued.
-    pub fn queued(&self) -> u64 {
+    pub(crate) fn queued(&self) -> u64 {
         self.served + self.ready.len() as u64
     }
 
     /// Calls `step` in a later turn.
-    pub fn push_call(
+    pub(crate) fn push_call(
         &mut self,
         step: impl FnOnce(&mut Shard, Timestamp, &mut dyn Host) + Send + 'static,
     ) {

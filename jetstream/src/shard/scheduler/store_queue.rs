@@ -46,7 +46,7 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    pub fn into_input(self) -> Input {
+    pub(crate) fn into_input(self) -> Input {
         self.input
     }
 }
@@ -65,11 +65,11 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     /// Counts memory of a request that waits for a job.
-    pub fn charge(&self, bytes: usize) -> Charge {
+    pub(crate) fn charge(&self, bytes: usize) -> Charge {
         self.bytes.charge(bytes as u64)
     }
 
-    pub fn admit(&self, input: Input) -> Waiting {
+    pub(crate) fn admit(&self, input: Input) -> Waiting {
         let bytes = match &input {
             Input::Message { message, .. } | Input::Publish { message, .. } => size(message),
             Input::Resume(_) => 0,
@@ -78,50 +78,54 @@ impl Backlog {
     }
 
     /// The number of streams that have a queue.
-    pub fn queue_count(&self) -> u64 {
+    pub(crate) fn queue_count(&self) -> u64 {
         self.queues.total()
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.total()
     }
 
     /// Whether so many bytes wait that the shard must take no more input.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.bytes() > MAX_WAITING_BYTES
     }
 
     /// Whether requests wait for any name.
-    pub fn has_names(&self) -> bool {
+    pub(crate) fn has_names(&self) -> bool {
         !self.by_name.is_empty()
     }
 
     /// Makes requests about a name wait from now on, behind `first` and those that wait already.
-    pub fn block_name(&mut self, name: StreamKey, mut first: VecDeque<Waiting>) {
+    pub(crate) fn block_name(&mut self, name: StreamKey, mut first: VecDeque<Waiting>) {
         let queue = self.by_name.entry(name).or_default();
         first.append(queue);
         *queue = first;
     }
 
     /// Queues a request behind the others that wait for a name.
-    pub fn push_by_name(&mut self, name: StreamKey, waiting: Waiting) {
+    pub(crate) fn push_by_name(&mut self, name: StreamKey, waiting: Waiting) {
         self.by_name.entry(name).or_default().push_back(waiting);
     }
 
     /// Has the input of a deleted stream wait for its name. Returns that if there is any.
-    pub fn keep_for_name(&mut self, name: StreamKey, queue: &mut StoreQueue) -> Option<StreamKey> {
+    pub(crate) fn keep_for_name(
+        &mut self,
+        name: StreamKey,
+        queue: &mut StoreQueue,
+    ) -> Option<StreamKey> {
         let waiting = Some(queue.take_all()).filter(|waiting| !waiting.is_empty())?;
         self.by_name.entry(name.clone()).or_default().extend(waiting);
         Some(name)
     }
 
     /// Ends the wait for a name, and returns the requests.
-    pub fn unblock_name(&mut self, name: &StreamKey) -> VecDeque<Waiting> {
+    pub(crate) fn unblock_name(&mut self, name: &StreamKey) -> VecDeque<Waiting> {
         self.by_name.remove(name).unwrap_or_default()
     }
 
     /// The name that a request must wait for, if any.
-    pub fn blocked_name(&self, account: &str, subject: &[u8]) -> Option<StreamKey> {
+    pub(crate) fn blocked_name(&self, account: &str, subject: &[u8]) -> Option<StreamKey> {
         let name = self.has_names().then(|| stream_of_request(subject))??;
         Some(StreamKey::new(account, name)).filter(|name| self.by_name.contains_key(name))
     }
@@ -173,7 +177,7 @@ impl Open {
 }
 
 impl StoreQueue {
-    pub fn new(stream: StreamId) -> StoreQueue {
+    pub(crate) fn new(stream: StreamId) -> StoreQueue {
         StoreQueue { stream, open: None, parked: Vec::new() }
     }
 
@@ -198,38 +202,38 @@ impl StoreQueue {
     }
 
     /// Whether the stream's input must be queued.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.open.is_some()
     }
 
     /// Whether a job has the store.
-    pub fn is_leased(&self) -> bool {
+    pub(crate) fn is_leased(&self) -> bool {
         self.open.as_ref().is_some_and(|open| open.is_leased)
     }
 
     /// Whether work on the stream must wait: a job has its store, or it lags.
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.open.as_deref().is_some_and(Open::is_busy)
     }
 
-    pub fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         self.open.as_ref().map_or(Phase::Running, |open| open.phase)
     }
 
     /// Makes input wait until the stream's next turn, at least.
-    pub fn hold_input(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
+    pub(crate) fn hold_input(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
         self.open(backlog);
         ready.push(Runnable::Stream(self.stream));
     }
 
     /// Suspends the stream while consumers come or go.
-    pub fn suspend(&mut self, phase: Phase, backlog: &Backlog) {
+    pub(crate) fn suspend(&mut self, phase: Phase, backlog: &Backlog) {
         let open = self.open(backlog);
         (open.phase, open.lags) = (phase, true);
     }
 
     /// Lets a stream run that was starting.
-    pub fn resume(&mut self, ready: &mut RunQueue) {
+    pub(crate) fn resume(&mut self, ready: &mut RunQueue) {
         if let Some(open) = self.open.as_mut().filter(|open| open.phase == Phase::Starting) {
             open.phase = Phase::Running;
             ready.push(Runnable::Stream(self.stream));
@@ -237,16 +241,16 @@ impl StoreQueue {
     }
 
     /// Records that a job has the store. False if another one has it.
-    pub fn begin_lease(&mut self, backlog: &Backlog) -> bool {
+    pub(crate) fn begin_lease(&mut self, backlog: &Backlog) -> bool {
         !std::mem::replace(&mut self.open(backlog).is_leased, true)
     }
 
-    pub fn end_lease(&mut self) {
+    pub(crate) fn end_lease(&mut self) {
         self.open.iter_mut().for_each(|open| open.is_leased = false);
     }
 
     /// Marks a stream whose work or consumer notifications exceed one turn, and queues the next turn.
-    pub fn lag(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
+    pub(crate) fn lag(&mut self, backlog: &Backlog, ready: &mut RunQueue) {
         if !self.is_busy() {
             ready.push(Runnable::Stream(self.stream));
         }
@@ -254,54 +258,54 @@ impl StoreQueue {
     }
 
     /// The same for a caller that queues the turn itself.
-    pub fn keep_lagging(&mut self, backlog: &Backlog) {
+    pub(crate) fn keep_lagging(&mut self, backlog: &Backlog) {
         self.open(backlog).lags = true;
     }
 
     /// Ends the lag of a running stream. Returns the writes that finished meanwhile, and the
     /// consumers that became due.
-    pub fn end_lag(&mut self) -> Option<(Vec<AssetId>, Vec<ConsumerId>)> {
+    pub(crate) fn end_lag(&mut self) -> Option<(Vec<AssetId>, Vec<ConsumerId>)> {
         let open = self.open.as_mut()?;
         open.lags = open.phase != Phase::Running;
         Some((std::mem::take(&mut open.flushed), std::mem::take(&mut open.due)))
     }
 
     /// Keeps a finished write for [`StoreQueue::end_lag`]. False if the stream is not busy.
-    pub fn defer_flush(&mut self, flush: AssetId) -> bool {
+    pub(crate) fn defer_flush(&mut self, flush: AssetId) -> bool {
         self.busy().map(|open| open.flushed.push(flush)).is_some()
     }
 
     /// The same for a consumer whose deadline has passed.
-    pub fn defer_tick(&mut self, consumer: ConsumerId) -> bool {
+    pub(crate) fn defer_tick(&mut self, consumer: ConsumerId) -> bool {
         self.busy().map(|open| open.due.push(consumer)).is_some()
     }
 
     /// Queues an input. The queue must be open, so that the stream gets a turn for it.
-    pub fn push_back(&mut self, input: Input, backlog: &Backlog) {
+    pub(crate) fn push_back(&mut self, input: Input, backlog: &Backlog) {
         debug_assert!(self.is_open());
         self.open(backlog).waiting.push_back(backlog.admit(input));
     }
 
     /// The same for an input whose turn had come already.
-    pub fn push_front(&mut self, input: Input, backlog: &Backlog) {
+    pub(crate) fn push_front(&mut self, input: Input, backlog: &Backlog) {
         debug_assert!(self.is_open());
         self.open(backlog).waiting.push_front(backlog.admit(input));
     }
 
     /// Queues `first` before all that waits.
-    pub fn prepend(&mut self, mut first: VecDeque<Waiting>, backlog: &Backlog) {
+    pub(crate) fn prepend(&mut self, mut first: VecDeque<Waiting>, backlog: &Backlog) {
         let waiting = &mut self.open(backlog).waiting;
         first.append(waiting);
         *waiting = first;
     }
 
     /// Whether other work must finish before the next input.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.open.as_ref().is_some_and(|open| open.is_busy() || !open.releases.is_empty())
     }
 
     /// The next input. The queue closes when there is none.
-    pub fn pop(&mut self) -> Option<Waiting> {
+    pub(crate) fn pop(&mut self) -> Option<Waiting> {
         debug_assert!(!self.has_work());
         let open = self.open.as_mut()?;
         open.owed = open.owed.saturating_sub(1);
@@ -315,31 +319,36 @@ impl StoreQueue {
     }
 
     /// Drops the input of a stream that is gone, and wakes its work.
-    pub fn close(&mut self, ready: &mut RunQueue) {
+    pub(crate) fn close(&mut self, ready: &mut RunQueue) {
         self.wake(ready);
         self.open = None;
     }
 
-    pub fn park(&mut self, work: Runnable) {
+    pub(crate) fn park(&mut self, work: Runnable) {
         self.parked.push(work);
     }
 
-    pub fn wake(&mut self, ready: &mut RunQueue) {
+    pub(crate) fn wake(&mut self, ready: &mut RunQueue) {
         ready.wake(&mut self.parked);
     }
 
     /// Lets everything that has waited for a reader's job go before the next such job.
-    pub fn owe_turn(&mut self) {
+    pub(crate) fn owe_turn(&mut self) {
         self.open.iter_mut().for_each(|open| open.owed = open.waiting.len() + 1);
     }
 
     /// Whether a reader may lease the store now.
-    pub fn can_lend_to_reader(&self) -> bool {
+    pub(crate) fn can_lend_to_reader(&self) -> bool {
         self.open.as_ref().is_none_or(|open| !open.is_busy() && open.owed == 0)
     }
 
     /// Defers the removal of messages that no consumer needs.
-    pub fn push_release(&mut self, release: Release, backlog: &Backlog, ready: &mut RunQueue) {
+    pub(crate) fn push_release(
+        &mut self,
+        release: Release,
+        backlog: &Backlog,
+        ready: &mut RunQueue,
+    ) {
         if !self.is_open() {
             ready.push(Runnable::Stream(self.stream));
         }
@@ -347,7 +356,7 @@ impl StoreQueue {
     }
 
     /// The next release, unless a job has the store.
-    pub fn pop_release(&mut self) -> Option<Release> {
+    pub(crate) fn pop_release(&mut self) -> Option<Release> {
         self.open.as_mut().filter(|open| !open.is_leased)?.releases.pop_front()
     }
 }

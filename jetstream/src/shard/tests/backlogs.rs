@@ -1,16 +1,12 @@
 //! Whatever visits all pending messages of a consumer, or all keys that it has to deliver, takes short turns.
 
 use super::*;
-use crate::consumer::ConsumerOp;
-use crate::consumer::store::codec;
-use crate::shard::ConsumerId;
-use crate::types::{ConsumerSequence, StreamSequence};
 use crate::util::clock::WallClock;
 use crate::util::work_counter;
 
-const MESSAGES: usize = 20_000;
+pub(crate) const MESSAGES: usize = 20_000;
 /// A turn that visited half of the messages would take more.
-const MAX_STEPS: u64 = 9_000;
+pub(crate) const MAX_STEPS: u64 = 9_000;
 
 fn config(rest: &str) -> String {
     format!(r#"{{"stream_name":"s","config":{{"durable_name":"c","max_ack_pending":-1,{rest}}}}}"#)
@@ -18,7 +14,7 @@ fn config(rest: &str) -> String {
 
 impl Bench {
     /// Adds the stream `s`, whose messages take turns at so many subjects.
-    fn with_backlog(mut self, stream: &str, consumer: &str, subjects: usize) -> Bench {
+    pub(crate) fn with_backlog(mut self, stream: &str, consumer: &str, subjects: usize) -> Bench {
         self.create("o", r#","storage":"memory""#);
         self.create("s", &format!(r#","subjects":["s.>"]{stream}"#));
         if !consumer.is_empty() {
@@ -35,7 +31,7 @@ impl Bench {
     }
 
     /// Returns the ack subjects of what comes.
-    fn pull_all(&mut self) -> Vec<String> {
+    pub(crate) fn pull_all(&mut self) -> Vec<String> {
         self.world.sent.clear();
         self.in_short_turns("$JS.API.CONSUMER.MSG.NEXT.s.c", &MESSAGES.to_string());
         self.deliveries()
@@ -59,14 +55,14 @@ impl Bench {
         self.in_short_turns("o", "x");
     }
 
-    fn count(&mut self, field: &str) -> usize {
+    pub(crate) fn count(&mut self, field: &str) -> usize {
         let info = self.api("CONSUMER.INFO.s.c", "");
         info[field].as_u64().unwrap_or_else(|| panic!("{field} of {info}")) as usize
     }
 }
 
-const IN_MEMORY: &str = r#","storage":"memory""#;
-const EXPLICIT: &str = r#""ack_policy":"explicit""#;
+pub(crate) const IN_MEMORY: &str = r#","storage":"memory""#;
+pub(crate) const EXPLICIT: &str = r#""ack_policy":"explicit""#;
 
 #[test]
 fn a_purge_checks_the_keys_of_a_last_per_subject_consumer_in_parts() {
@@ -225,56 +221,4 @@ fn a_stream_learns_the_filters_of_many_consumers_before_it_takes_a_message() {
     bench.request("$JS.API.CONSUMER.MSG.NEXT.s.c0", "1");
     bench.request(&bench.deliveries()[0], "+ACK");
     assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], 1);
-}
-
-/// A consumer with everything pending that has just gained its replicas, and leads them.
-fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, ConsumerId) {
-    let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
-    assert_eq!(bench.pull_all().len(), MESSAGES);
-    let id = bench.engine.consumer_to_reset("$G", b"$JS.API.CONSUMER.RESET.s.c").expect("it runs");
-    while bench
-        .engine
-        .with_stream(id, bench.now, &mut bench.world, |it, cx| {
-            it.convert_consumer(id, true, || Ok(()), cx)
-        })
-        .expect("it runs")
-        .map(|saved| saved.expect("saved"))
-        .is_pending()
-    {
-        bench.settle();
-    }
-    before_election(&mut bench, id);
-    bench
-        .engine
-        .with_stream(id, bench.now, &mut bench.world, |it, cx| it.lead_consumer(id, true, cx))
-        .expect("it runs")
-        .expect("it starts");
-    (bench, id)
-}
-
-#[test]
-fn a_task_encodes_the_first_entry_of_a_consumer_that_gains_replicas() {
-    let (mut bench, id) = scaled_up(|_, _| ());
-    let (taken, state) = work_counter::of(|| {
-        bench.engine.consumer_mut(id).and_then(|it| it.encode_state(bench.now))
-    });
-    assert!(taken <= MAX_STEPS, "{taken} steps");
-    assert_eq!(codec::decode(&state.expect("a state")).expect("sound").pending.len(), MESSAGES);
-}
-
-#[test]
-fn a_state_that_changes_before_the_election_is_encoded_again() {
-    let (mut bench, id) = scaled_up(|bench, id| {
-        let (consumer, stream) = (ConsumerSequence::new(1), StreamSequence::new(1));
-        let acked = [ConsumerOp::Acked { consumer, stream }];
-        bench
-            .engine
-            .with_stream(id, bench.now, &mut bench.world, |it, cx| {
-                it.apply_to_consumer(id, &acked, cx)
-            })
-            .expect("it runs");
-    });
-    let state =
-        bench.engine.consumer_mut(id).and_then(|it| it.encode_state(bench.now)).expect("a state");
-    assert_eq!(codec::decode(&state).expect("sound").pending.len(), MESSAGES - 1);
 }

@@ -8,7 +8,7 @@ use crate::store::file::compression::StreamEncoder;
 const EVERYTHING: &str = r#"{"deleted_details":true}"#;
 
 /// A backup of these entries: name, sequence, header and payload.
-pub(super) fn backup(entries: &[(&str, u64, &str, &str)], has_end: bool) -> Vec<u8> {
+pub(crate) fn backup(entries: &[(&str, u64, &str, &str)], has_end: bool) -> Vec<u8> {
     let mut plain = MAGIC.to_vec();
     for (name, sequence, header, payload) in entries {
         let entry = EntryHeader {
@@ -28,19 +28,19 @@ pub(super) fn backup(entries: &[(&str, u64, &str, &str)], has_end: bool) -> Vec<
     compressed(&plain)
 }
 
-pub(super) fn compressed(plain: &[u8]) -> Vec<u8> {
+pub(crate) fn compressed(plain: &[u8]) -> Vec<u8> {
     let (mut encoder, mut archive) = (StreamEncoder::default(), Vec::new());
     encoder.write(plain, &mut archive);
     encoder.finish(&mut archive);
     archive
 }
 
-pub(super) fn state(messages: u64, first: u64, last: u64, rest: &str) -> String {
+pub(crate) fn state(messages: u64, first: u64, last: u64, rest: &str) -> String {
     format!(r#"{{"messages":{messages},"first_seq":{first},"last_seq":{last}{rest}}}"#)
 }
 
 /// Text that does not compress, different for every number.
-fn noise(number: u64, len: usize) -> String {
+pub(crate) fn noise(number: u64, len: usize) -> String {
     let mut random = crate::util::random::Random::new(number + 1);
     let mut text = String::new();
     while text.len() < len {
@@ -452,25 +452,4 @@ fn a_backup_finds_room_or_is_refused() {
     let archive = backup(&[&[("state.json", 0, "", state.as_str())], &messages[..]].concat(), true);
     let response = bench.restore("M", r#"{"config":{"name":"M","storage":"memory"}}"#, &archive);
     assert_eq!(code(&response), 10028, "{response}");
-}
-
-#[test]
-fn who_listens_is_told_why_a_backup_failed() {
-    let mut bench = Bench::new();
-    bench.create("S", "");
-    for number in 0..20 {
-        bench.request("S", &noise(number, 500));
-    }
-    bench.world.listeners.extend(["$JS.EVENT.ADVISORY.>".to_owned(), "backup".to_owned()]);
-    let small = r#"{"deliver_subject":"backup","chunk_size":1024,"window_size":1024}"#;
-    bench.api("STREAM.SNAPSHOT.S", small);
-    bench.after(6);
-    let told = |bench: &Bench| {
-        let told = bench.world.sent.iter().filter(|(to, ..)| to.ends_with("SNAPSHOT_COMPLETE.S"));
-        let json = |body: &[u8]| serde_json::from_slice::<Value>(body).expect("JSON");
-        told.map(|(.., body)| json(body).get("error").cloned()).collect::<Vec<_>>()
-    };
-    assert_eq!(told(&bench), [Some("no flow response".into())]);
-    bench.snapshot("S", "");
-    assert_eq!(told(&bench), [None], "nothing is said of success");
 }

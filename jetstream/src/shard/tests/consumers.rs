@@ -5,13 +5,19 @@ use crate::shard::Watcher;
 
 impl Bench {
     /// A request to create or update a consumer, with the configuration's fields as they are.
-    fn consumer_action(&mut self, stream: &str, name: &str, action: &str, config: &str) -> Value {
+    pub(crate) fn consumer_action(
+        &mut self,
+        stream: &str,
+        name: &str,
+        action: &str,
+        config: &str,
+    ) -> Value {
         let body =
             format!(r#"{{"stream_name":"{stream}","action":"{action}","config":{{{config}}}}}"#);
         self.api(&format!("CONSUMER.CREATE.{stream}.{name}"), &body)
     }
 
-    fn consumer_info(&mut self, stream: &str, name: &str) -> Value {
+    pub(crate) fn consumer_info(&mut self, stream: &str, name: &str) -> Value {
         self.api(&format!("CONSUMER.INFO.{stream}.{name}"), "")
     }
 
@@ -39,7 +45,7 @@ impl Bench {
     }
 
     /// Takes what was delivered to a subject since the last time: payloads and ack subjects.
-    fn delivered(&mut self, subject: &str) -> Vec<(String, String)> {
+    pub(crate) fn delivered(&mut self, subject: &str) -> Vec<(String, String)> {
         let is_mine = |to: &str| to == subject;
         let mine = self.world.sent.iter().filter(|(to, ..)| is_mine(to));
         let found = mine
@@ -49,17 +55,17 @@ impl Bench {
         found
     }
 
-    fn payloads(&mut self, subject: &str) -> Vec<String> {
+    pub(crate) fn payloads(&mut self, subject: &str) -> Vec<String> {
         self.delivered(subject).into_iter().map(|(payload, _)| payload).collect()
     }
 
-    fn ack(&mut self, reply: &str) {
+    pub(crate) fn ack(&mut self, reply: &str) {
         self.publish_in("$G", reply, "", "", "+ACK");
         self.settle();
     }
 
     /// Stops the engine and starts another on the same disk.
-    fn restarted(mut self, disk: &Arc<SimDisk>) -> Bench {
+    pub(crate) fn restarted(mut self, disk: &Arc<SimDisk>) -> Bench {
         self.engine.stop(self.now, &mut self.world);
         let listeners = std::mem::take(&mut self.world.listeners);
         let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
@@ -69,53 +75,6 @@ impl Bench {
         }
         bench
     }
-}
-
-#[test]
-fn create_and_update_mean_what_they_say() {
-    let mut bench = Bench::new();
-    bench.create("S", r#","subjects":["one","two"]"#);
-    let both = r#""durable_name":"d","ack_policy":"explicit","filter_subjects":["one","two"]"#;
-    let one = r#""durable_name":"d","ack_policy":"explicit","filter_subjects":["one"]"#;
-    for (name, action, config, expected) in [
-        ("d", "update", both, 10149),
-        ("d", "create", both, 0),
-        ("d", "create", both, 0),
-        ("d", "create", one, 10148),
-        ("d", "update", one, 0),
-        ("d", "", both, 0),
-        ("new", "update", r#""durable_name":"new","ack_policy":"explicit""#, 10149),
-        ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 0),
-        // An ephemeral one of the same configuration exists as well.
-        ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 10148),
-        ("e", "unknown", r#""name":"e","ack_policy":"explicit""#, 10025),
-    ] {
-        let response = bench.consumer_action("S", name, action, config);
-        assert_eq!(code(&response), expected, "{action} {config}: {response}");
-    }
-}
-
-#[test]
-fn consumers_of_a_work_queue_share_no_subject() {
-    let mut bench = Bench::new();
-    let subjects = r#","retention":"workqueue","subjects":["one","two","three","four","five.>"]"#;
-    bench.create("S", subjects);
-    let mut act = |name: &str, action: &str, filters: &str| {
-        let config = format!(
-            r#""durable_name":"{name}","ack_policy":"explicit","filter_subjects":[{filters}]"#
-        );
-        code(&bench.consumer_action("S", name, action, &config))
-    };
-    assert_eq!(act("c1", "create", r#""one","two""#), 0);
-    assert_eq!(act("c2", "create", r#""three","four""#), 0);
-    assert_eq!(act("c3", "create", r#""five.*""#), 0);
-    assert_eq!(act("c1", "update", r#""one""#), 0);
-    assert_eq!(act("c2", "update", r#""three","four","two""#), 0, "nobody else's any more");
-    assert_eq!(act("c4", "create", r#""one","two","three","four""#), 10100);
-    assert_eq!(act("c3", "update", r#""one","two","three","four""#), 10100);
-    assert_eq!(act("c5", "create", r#""five.a""#), 10100, "within what another takes");
-    assert_eq!(act("c5", "create", r#""five.>""#), 10100, "around what another takes");
-    assert_eq!(act("c5", "create", r#""five.a.*""#), 0);
 }
 
 #[test]
@@ -165,74 +124,6 @@ fn names_and_descriptions_are_bounded() {
         let call = format!("CONSUMER.DURABLE.CREATE.S.{wire}");
         assert_eq!(code(&bench.api(&call, &body)), 10127, "{name}");
     }
-}
-
-#[test]
-fn consumers_take_limits_from_their_stream() {
-    let mut bench = Bench::new();
-    let limits = r#","consumer_limits":{"max_ack_pending":15,"inactive_threshold":1000000000}"#;
-    bench.create("S", limits);
-    let config = bench.consumer("S", "c", "")["config"].clone();
-    assert_eq!(
-        (&config["max_ack_pending"], &config["inactive_threshold"]),
-        (&Value::from(15), &Value::from(1_000_000_000))
-    );
-    assert_eq!(code(&bench.consumer("S", "d", r#","max_ack_pending":30"#)), 10121);
-    assert_eq!(code(&bench.consumer("S", "d", r#","inactive_threshold":2000000000"#)), 10153);
-    for limits in [r#"{"max_ack_pending":10}"#, r#"{"inactive_threshold":500000000}"#] {
-        let body = format!(r#"{{"name":"S","subjects":["S"],"consumer_limits":{limits}}}"#);
-        assert_ne!(code(&bench.api("STREAM.UPDATE.S", &body)), 0, "{limits}");
-    }
-    // A consumer that the new limits allow does not stand in the way.
-    bench.create("T", "");
-    bench.consumer("T", "c", "");
-    let body =
-        r#"{"name":"T","subjects":["T"],"consumer_limits":{"inactive_threshold":10000000000}}"#;
-    assert_eq!(code(&bench.api("STREAM.UPDATE.T", body)), 0);
-    bench.create(
-        "U",
-        r#","consumer_limits":{"max_ack_pending":1000,"inactive_threshold":10000000000}"#,
-    );
-    bench.consumer("U", "c", r#","max_ack_pending":500,"inactive_threshold":5000000000"#);
-    let body = r#"{"name":"U","subjects":["U"],"consumer_limits":{"max_ack_pending":2000}}"#;
-    assert_eq!(code(&bench.api("STREAM.UPDATE.U", body)), 0);
-}
-
-#[test]
-fn unpinning_is_checked() {
-    let mut bench = Bench::new();
-    bench.create("S", "");
-    bench.consumer("S", "c", r#","priority_groups":["A"],"priority_policy":"pinned_client","priority_timeout":10000000000"#);
-    for (call, body, expected) in [
-        ("S.c", r#"{"group":"B"}"#, 10160),
-        ("NONE.c", r#"{"group":"A"}"#, 10059),
-        ("S.none", r#"{"group":"A"}"#, 10014),
-        ("S.c", r#"{"group":""}"#, 10025),
-        ("S.c", r#"{"group":"group    name\r\n"}"#, 10162),
-        ("S.c", r#"{"group":"A"}"#, 0),
-    ] {
-        assert_eq!(code(&bench.api(&format!("CONSUMER.UNPIN.{call}"), body)), expected, "{body}");
-    }
-}
-
-#[test]
-fn deleted_consumer_ends_requests_and_stays_away() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::on(disk.clone());
-    bench.create("S", r#","subjects":["events.>"]"#);
-    bench.consumer("S", "c", r#","filter_subject":"events.>""#);
-    bench.request("events.1", "hello");
-    let next = "$JS.API.CONSUMER.MSG.NEXT.S.c";
-    bench.world.listeners.push("waiting".to_owned());
-    bench.publish_in("$G", next, "waiting", "", r#"{"batch":10,"expires":30000000000}"#);
-    bench.settle();
-    assert_eq!(bench.payloads("waiting"), ["hello"]);
-    assert_eq!(bench.api("CONSUMER.DELETE.S.c", "")["success"], true);
-    let told = bench.world.sent.iter().find(|(to, ..)| to == "waiting").map(|(_, _, h, _)| h);
-    let told = String::from_utf8_lossy(told.expect("the request ends")).into_owned();
-    assert!(told.starts_with("NATS/1.0 409 Consumer Deleted\r\n"), "{told}");
-    let mut bench = bench.restarted(&disk);
-    assert_eq!(bench.api("CONSUMER.NAMES.S", "")["total"], 0);
 }
 
 #[test]
@@ -315,42 +206,6 @@ fn ephemeral_consumer_outlives_restarts_while_somebody_listens() {
     bench.leave("out");
     bench.after(20);
     assert_eq!(code(&bench.consumer_info("S", &name)), 10014);
-}
-
-#[test]
-fn pausing_through_the_api_outlives_a_restart() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::on(disk.clone());
-    bench.create("S", "");
-    // The bench's time is the end of 2023.
-    let until = "2023-11-14T23:00:00Z";
-    let created = bench.consumer("S", "created", &format!(r#","pause_until":"{until}""#));
-    assert_eq!(created["config"]["pause_until"], until);
-    bench.consumer("S", "plain", "");
-    let updated = bench.consumer("S", "plain", &format!(r#","pause_until":"{until}""#));
-    assert_eq!(updated["config"]["pause_until"], Value::Null, "an update does not pause");
-    assert_ne!(bench.consumer_info("S", "plain")["paused"], true);
-    let paused = bench.api("CONSUMER.PAUSE.S.plain", &format!(r#"{{"pause_until":"{until}"}}"#));
-    assert_eq!((&paused["paused"], &paused["pause_until"]), (&true.into(), &until.into()));
-    assert_eq!(bench.consumer_info("S", "plain")["paused"], true);
-    bench.request("S", "x");
-    let next = "$JS.API.CONSUMER.MSG.NEXT.S.plain";
-    let rest = r#"{"batch":1,"expires":1000000000}"#;
-    assert!(bench.request_in("$G", next, "", rest).is_empty(), "paused");
-    bench.after(2);
-    let mut bench = bench.restarted(&disk);
-    for name in ["created", "plain"] {
-        assert_eq!(bench.consumer_info("S", name)["paused"], true, "{name}");
-    }
-    let resumed = bench.api("CONSUMER.PAUSE.S.plain", "");
-    assert_eq!(resumed["paused"], false);
-    assert_ne!(bench.consumer_info("S", "plain")["paused"], true);
-    assert_eq!(bench.request_in("$G", next, "", rest), ["x"]);
-    // A pause ends by itself.
-    bench.after(7200);
-    assert_ne!(bench.consumer_info("S", "created")["paused"], true);
-    let next = "$JS.API.CONSUMER.MSG.NEXT.S.created";
-    assert_eq!(bench.request_in("$G", next, "", rest), ["x"]);
 }
 
 #[test]
@@ -563,31 +418,6 @@ fn deleted_and_delivered_messages_leave_pending_exact() {
     assert_eq!(pending(&mut bench), 1);
     bench.api("STREAM.MSG.DELETE.S", r#"{"seq":3}"#);
     assert_eq!(pending(&mut bench), 0);
-}
-
-#[test]
-fn updates_without_a_change_are_accepted() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::on(disk.clone());
-    let window = r#","duplicate_window":60000000000"#;
-    bench.create("S", window);
-    for description in ["", r#","description":"stream""#] {
-        let body = format!(r#"{{"name":"S","subjects":["S"]{window}{description}}}"#);
-        assert_eq!(code(&bench.api("STREAM.UPDATE.S", &body)), 0);
-    }
-    bench.consumer("S", "c", "");
-    let config = r#""durable_name":"c","ack_policy":"explicit""#;
-    for change in ["", r#","max_ack_pending":22,"description":"consumer""#] {
-        let config = format!("{config}{change}");
-        assert_eq!(code(&bench.consumer_action("S", "c", "update", &config)), 0);
-    }
-    let mut bench = bench.restarted(&disk);
-    let config = bench.consumer_info("S", "c")["config"].clone();
-    assert_eq!(
-        (&config["description"], &config["max_ack_pending"]),
-        (&"consumer".into(), &22.into())
-    );
-    assert_eq!(bench.api("STREAM.INFO.S", "")["config"]["description"], "stream");
 }
 
 #[test]

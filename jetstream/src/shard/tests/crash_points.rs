@@ -31,7 +31,11 @@ fn prepare(disk: SharedDisk) -> Bench {
 
 /// Ends the server at each disk call of a request to the API, and gives what a new one finds to
 /// `check`, with the reply to the request, if it got one.
-fn interrupt_everywhere(call: &str, body: &str, check: impl Fn(&mut Bench, Option<&str>, &str)) {
+pub(crate) fn interrupt_everywhere(
+    call: &str,
+    body: &str,
+    check: impl Fn(&mut Bench, Option<&str>, &str),
+) {
     let request = |bench: &mut Bench| {
         bench.publish_in("$G", &format!("$JS.API.{call}"), "answer", "", body);
     };
@@ -79,20 +83,6 @@ fn interrupt(
             }
         }
     }
-}
-
-/// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the stream
-/// was not found any more.
-#[test]
-fn a_stream_is_there_whenever_its_update_is_cut_short() {
-    let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
-    interrupt_everywhere("STREAM.UPDATE.S", update, |bench, response, context| {
-        let info = bench.api("STREAM.INFO.S", "");
-        assert_eq!(info["state"]["messages"], 2, "{context}: {info}");
-        let is_new = info["config"]["description"] == "new";
-        assert!(is_new || response.is_none(), "{context}: {info}");
-        assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["name"], "c", "{context}");
-    });
 }
 
 /// The directory of a deleted consumer was not synced before the reply.

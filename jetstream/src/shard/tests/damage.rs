@@ -20,7 +20,7 @@ fn blocks(disk: &SimDisk) -> Vec<PathBuf> {
     numbers.into_iter().map(|number| dir.join(format!("{number}.blk"))).collect()
 }
 
-fn write(disk: &SimDisk, file: &str, content: &[u8]) {
+pub(crate) fn write(disk: &SimDisk, file: &str, content: &[u8]) {
     disk.write_atomic(&Path::new(DIR).join(file), content, Durability::Synced).expect("writes");
 }
 
@@ -32,27 +32,6 @@ fn cut(disk: &SimDisk) {
         file.set_len(len.saturating_sub(1)).expect("cut");
         file.sync_data().expect("synced");
     }
-}
-
-#[test]
-fn stream_without_its_meta_files_is_told_of_and_found_when_created_again() {
-    let mut server = TestServer::new();
-    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
-    server.publish_many("foo", 10);
-    server.down_while(|disk| {
-        write(disk, "meta.inf", b"");
-        write(disk, "meta.sum", b"");
-    });
-    assert_eq!(code(&server.api("STREAM.INFO.TEST", "")), 10059);
-    let broken = "JetStream stream '$G > TEST' could not be recovered".to_owned();
-    let unhealthy = server.engine.check_health("", "", "").expect_err("a stream is missing");
-    assert_eq!(unhealthy.iter().map(|u| u.error.as_str()).collect::<Vec<_>>(), [broken]);
-    assert!(!unhealthy[0].missing);
-    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
-    assert_eq!(server.messages("TEST"), 10);
-    server.restart();
-    assert_eq!(server.messages("TEST"), 10);
-    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
 }
 
 #[test]
@@ -162,19 +141,6 @@ fn messages_below_a_floor_found_at_the_start_are_removed() {
 }
 
 #[test]
-fn staging_of_restores_is_no_stream() {
-    let mut server = TestServer::new();
-    server.stream(json!({"name": "TEST"}));
-    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
-    let staging = Path::new("/js/.snap-staging/abc");
-    server.disk().create_dir_all(staging).expect("a directory");
-    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
-    server.restart();
-    assert_eq!(server.engine.check_health("", "", ""), Ok(()));
-    assert_eq!(server.api("STREAM.NAMES", "")["total"], 1);
-}
-
-#[test]
 fn nothing_of_an_encrypted_stream_is_readable() {
     for cipher in [Cipher::ChaCha, Cipher::Aes] {
         let keys = Keys { current: "s3cr3t!!".into(), previous: String::new(), cipher };
@@ -260,7 +226,7 @@ fn block_without_a_whole_message_is_no_message() {
 }
 
 /// Changes the stored configuration of a stream as another version could have written it.
-pub(super) fn reconfigure(disk: &SimDisk, change: &Value) {
+pub(crate) fn reconfigure(disk: &SimDisk, change: &Value) {
     let stored = disk.read(&Path::new(DIR).join("meta.inf")).expect("it is there");
     let mut meta: Value = serde_json::from_slice(&stored).expect("JSON");
     for (name, value) in change.as_object().expect("fields") {
@@ -271,22 +237,6 @@ pub(super) fn reconfigure(disk: &SimDisk, change: &Value) {
     let sum: String = sum.iter().map(|byte| format!("{byte:02x}")).collect();
     write(disk, "meta.inf", stored.as_bytes());
     write(disk, "meta.sum", sum.as_bytes());
-}
-
-#[test]
-fn stored_configurations_that_would_be_refused_are_repaired() {
-    let mut server = TestServer::new();
-    server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
-    server.down_while(|disk| reconfigure(disk, &json!({"subjects": ["foo", "bar", " baz "]})));
-    assert_eq!(server.info("TEST")["config"]["subjects"].as_array().map(Vec::len), Some(3));
-    server.api("STREAM.DELETE.TEST", "");
-
-    server.stream(json!({"name": "S", "subjects": ["foo"]}));
-    server.stream(json!({"name": "TEST", "mirror": {"name": "S"}}));
-    server.down_while(|disk| reconfigure(disk, &json!({"subjects": ["foo", "bar", "baz"]})));
-    let info = server.info("TEST");
-    assert_eq!(info["config"]["mirror"]["name"], "S");
-    assert!(info["config"]["subjects"].as_array().is_none_or(Vec::is_empty), "{info}");
 }
 
 /// A consumer whose state could not be read was not there, and could not be made again either.

@@ -1,6 +1,5 @@
 //! The engine leaves waiting for the disk, and file work that grows with a stream, to its jobs.
 
-use super::sharding::facts;
 use super::*;
 use crate::shard::entry::slow_read::MAX_UNFINISHED;
 use crate::shard::{GroupId, StreamEntry};
@@ -11,25 +10,25 @@ use std::sync::mpsc;
 
 /// What was asked of the disk.
 #[derive(Clone, Copy, Default, Debug)]
-struct DiskWork {
-    syncs: u64,
-    calls: u64,
+pub(crate) struct DiskWork {
+    pub(crate) syncs: u64,
+    pub(crate) calls: u64,
     bytes_read: u64,
 }
 
 /// An engine that counts the disk work done outside its jobs.
-struct Watched {
-    bench: Bench,
-    disk: Arc<SimDisk>,
+pub(crate) struct Watched {
+    pub(crate) bench: Bench,
+    pub(crate) disk: Arc<SimDisk>,
     in_jobs: DiskWork,
 }
 
 impl Watched {
-    fn new() -> Watched {
+    pub(crate) fn new() -> Watched {
         Watched::with(settings())
     }
 
-    fn with(settings: Settings) -> Watched {
+    pub(crate) fn with(settings: Settings) -> Watched {
         let disk = Arc::new(SimDisk::new(1));
         let bench = Bench::with(disk.clone(), settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
         Watched { bench, disk, in_jobs: DiskWork::default() }
@@ -41,7 +40,7 @@ impl Watched {
         DiskWork { syncs: counts.files + counts.directories, calls, bytes_read }
     }
 
-    fn run(&mut self, job: &Job) {
+    pub(crate) fn run(&mut self, job: &Job) {
         let before = self.total();
         job.run();
         self.in_jobs.syncs += self.total().syncs - before.syncs;
@@ -50,7 +49,7 @@ impl Watched {
         self.bench.engine.finish(job, self.bench.now, &mut self.bench.world);
     }
 
-    fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         loop {
             for job in self.bench.start_commit() {
                 self.run(&job);
@@ -64,7 +63,7 @@ impl Watched {
     }
 
     /// The disk work that `action` and everything that follows from it do outside jobs.
-    fn under_lock(&mut self, action: impl FnOnce(&mut Watched)) -> DiskWork {
+    pub(crate) fn under_lock(&mut self, action: impl FnOnce(&mut Watched)) -> DiskWork {
         let before = self.total();
         self.in_jobs = DiskWork::default();
         action(self);
@@ -76,11 +75,11 @@ impl Watched {
         }
     }
 
-    fn ask(&mut self, call: &str, body: &str) {
+    pub(crate) fn ask(&mut self, call: &str, body: &str) {
         self.bench.publish_in("$G", &format!("$JS.API.{call}"), "answer", "", body);
     }
 
-    fn messages(&mut self) -> Value {
+    pub(crate) fn messages(&mut self) -> Value {
         self.bench.api("STREAM.INFO.S", "")["state"]["messages"].clone()
     }
 
@@ -269,90 +268,12 @@ fn a_consumer_searches_a_few_blocks_in_each_turn() {
 }
 
 #[test]
-fn a_stream_keeps_its_message_ids_when_it_gains_and_loses_replicas() {
-    let mut watched = Watched::new();
-    watched.bench.create("S", r#","max_bytes":100000"#);
-    let header = |id: u32| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
-    for id in 0..4 {
-        watched.bench.request_in("$G", "S", &header(id), &"x".repeat(20_000));
-    }
-    watched.bench.after(30);
-    let before = watched.disk.bytes_read();
-    let Bench { engine, world, now, .. } = &mut watched.bench;
-    let id = engine.hosted("$G", "S").expect("the stream");
-    engine
-        .with_stream(id, *now, world, StreamEntry::replicate_stream)
-        .expect("it runs")
-        .expect("synced");
-    engine.with_stream(id, *now, world, StreamEntry::release_replica).expect("it runs");
-    let read = watched.disk.bytes_read() - before;
-    assert!(read < 50_000, "{read} bytes");
-    let response = watched.bench.request_in("$G", "S", &header(0), "x");
-    assert_eq!(response, [r#"{"stream":"S","seq":1,"duplicate": true}"#]);
-}
-
-#[test]
-fn a_replica_applies_removals_without_syncing_outside_jobs() {
-    use crate::shard::{ShardContext, ShardEvent};
-    use crate::store::PurgeRequest;
-    use crate::store::deletes::ReplicatedState;
-    use crate::store::filter::SubjectFilter;
-    use crate::types::StreamSequence;
-    use std::task::Poll;
-
-    /// Returns whether the change is applied, or else a job has begun.
-    type Change = fn(&mut StreamEntry, &mut ShardContext<'_>) -> Poll<bool>;
-    const FOURTH: StreamSequence = StreamSequence::new(4);
-    let changes: [Change; 4] = [
-        |it, cx| it.remove_committed(FOURTH, true, cx).map(|removed| removed == Ok(Ok(1))),
-        |it, cx| it.remove_committed(FOURTH, false, cx).map(|removed| removed == Ok(Ok(1))),
-        |it, cx| {
-            let purge = PurgeRequest { filter: SubjectFilter::All, below: FOURTH, keep: 0 };
-            it.purge_committed(purge, cx).map(|removed| removed == Ok(Ok(1)))
-        },
-        |it, cx| {
-            let state =
-                ReplicatedState { first: FOURTH, last: FOURTH.next(), ..Default::default() };
-            it.follow_snapshot(&state, cx).map(|followed| followed.is_ok())
-        },
-    ];
-    for (number, change) in changes.into_iter().enumerate() {
-        let mut watched = Watched::new();
-        watched.bench.create("S", r#","max_msgs":3"#);
-        (0..5).for_each(|_| drop(watched.bench.request("S", "x")));
-        let Bench { engine, world, now, .. } = &mut watched.bench;
-        let id = engine.hosted("$G", "S").expect("the stream");
-        engine
-            .with_stream(id, *now, world, StreamEntry::replicate_stream)
-            .expect("it runs")
-            .expect("synced");
-        engine.with_stream(id, *now, world, |it, cx| it.lead_stream(true, cx)).expect("it runs");
-        let work = watched.under_lock(|watched| {
-            watched.settle();
-            let Bench { engine, world, now, .. } = &mut watched.bench;
-            let applied = engine.with_stream(id, *now, world, change).expect("it runs");
-            watched.settle();
-            let is_applied = match (applied, watched.bench.engine.outbox().poll_event()) {
-                (Poll::Ready(is_applied), None) => is_applied,
-                (Poll::Pending, Some(ShardEvent::Removed(_, removed))) => removed == Ok(Ok(1)),
-                (Poll::Pending, Some(ShardEvent::Followed(_, followed))) => followed.is_ok(),
-                _ => false,
-            };
-            assert!(is_applied, "change {number}");
-        });
-        assert_eq!(work.syncs, 0, "change {number}");
-        let state = watched.bench.engine.stream(id).map(|it| it.state()).expect("the stream");
-        assert_eq!(state.messages, 2, "change {number}");
-    }
-}
-
-#[test]
 fn an_update_that_the_store_has_taken_is_not_refused_for_limits_that_came_later() {
     let mut bench = Bench::new();
     bench.create("s", "");
     let update = r#"{"name":"s","max_bytes":100000}"#;
     bench.publish_in("$G", "$JS.API.STREAM.UPDATE.s", "updated", "", update);
-    let facts = AccountSpec {
+    let spec = AccountSpec {
         name: "$G".to_owned(),
         limits: tiers(AccountLimits {
             storage_max_stream_bytes: 1_000,
@@ -362,7 +283,7 @@ fn an_update_that_the_store_has_taken_is_not_refused_for_limits_that_came_later(
         asks_elsewhere: false,
         owns_cluster_traffic: false,
     };
-    bench.engine.set_account(facts, bench.now, &mut bench.world).expect("there is room");
+    bench.engine.set_account(spec, bench.now, &mut bench.world).expect("there is room");
     bench.settle();
     assert!(!bench.sent_to("updated")[0].contains("error"), "{:?}", bench.sent_to("updated"));
     assert_eq!(bench.api("STREAM.INFO.s", "")["config"]["max_bytes"], 100_000);
@@ -395,64 +316,6 @@ fn snapshots_beyond_the_limit_are_refused_before_they_make_files() {
 }
 
 #[test]
-fn jobs_create_the_files_of_streams_and_consumers() {
-    let mut watched = Watched::new();
-    let consumer = r#"{"stream_name":"S","config":{"durable_name":"c"}}"#;
-    for (call, body) in [("STREAM.CREATE.S", r#"{"name":"S"}"#), ("CONSUMER.CREATE.S.c", consumer)]
-    {
-        let work = watched.under_lock(|watched| watched.ask(call, body));
-        assert_eq!(work.calls, 0, "{call}");
-    }
-    assert!(!watched.bench.got("answer").concat().contains("error"));
-    assert!(watched.disk.exists("/js/$G/streams/S/obs/c/meta.inf".as_ref()));
-}
-
-#[test]
-fn requests_about_a_stream_wait_in_order_while_its_files_are_created() {
-    let mut watched = Watched::new();
-    let long = format!(r#"{{"name":"S"{}}}"#, " ".repeat(crate::shard::api::dispatch::LONG_BODY));
-    let requests = [
-        ("STREAM.CREATE.S", long.as_str(), 0),
-        ("STREAM.CREATE.S", long.as_str(), 0),
-        ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
-        ("STREAM.CREATE.U", r#"{"name":"U","subjects":["T"]}"#, 10065),
-        ("STREAM.CREATE.T", r#"{"name":"T"}"#, 0),
-        ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":1}"#, 10058),
-        ("STREAM.DELETE.T", "", 0),
-        ("STREAM.INFO.T", "", 10059),
-        ("STREAM.CREATE.T", r#"{"name":"T","max_msgs":2}"#, 0),
-        ("STREAM.UPDATE.T", r#"{"name":"T","max_msgs":3}"#, 0),
-    ];
-    for (n, (call, body, _)) in requests.iter().enumerate() {
-        watched.bench.publish_in("$G", &format!("$JS.API.{call}"), &format!("r{n}"), "", body);
-    }
-    watched.settle();
-    for (n, (call, _, expected)) in requests.iter().enumerate() {
-        let responses = watched.bench.got(&format!("r{n}"));
-        let codes = responses.iter().map(|json| code(&serde_json::from_str(json).expect("JSON")));
-        assert_eq!(codes.collect::<Vec<_>>(), [*expected], "{n}: {call}");
-    }
-    assert_eq!(watched.bench.api("STREAM.INFO.T", "")["config"]["max_msgs"], 3);
-    assert_eq!(watched.bench.engine.backlog.bytes(), 0);
-    assert!(!watched.bench.engine.backlog.has_names());
-}
-
-#[test]
-fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {
-    let mut watched = Watched::new();
-    watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
-    watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
-    let jobs = watched.bench.start_commit();
-    let Bench { engine, world, now, .. } = &mut watched.bench;
-    engine.remove_account("$G", *now, world);
-    watched.bench.finish(&jobs);
-    watched.settle();
-    let engine = &watched.bench.engine;
-    assert!(engine.streams.values().next().is_none() && !engine.catalog.is_assigned("$G", "S"));
-    assert_eq!(engine.backlog.bytes(), 0);
-}
-
-#[test]
 fn a_purge_of_the_account_takes_the_stream_whose_files_are_being_created() {
     let disk = Arc::new(SimDisk::new(1));
     let accounts = [("$G", tiers(AccountLimits::UNLIMITED)), ("$SYS", None)];
@@ -461,20 +324,6 @@ fn a_purge_of_the_account_takes_the_stream_whose_files_are_being_created() {
     let purged = bench.request_in("$SYS", "$JS.API.ACCOUNT.PURGE.$G", "", "");
     assert!(purged.concat().contains(r#""initiated":true"#), "{purged:?}");
     assert!(!bench.engine.has_streams("$G") && !disk.exists("/js/$G".as_ref()));
-}
-
-#[test]
-fn a_consumer_that_is_refused_after_its_files_were_created_leaves_none() {
-    let mut watched = Watched::new();
-    watched.bench.create("S", "");
-    watched.bench.consumer("S", "first", "");
-    watched.ask("CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#);
-    let limits = AccountLimits { max_consumers: 1, ..AccountLimits::UNLIMITED };
-    let Bench { engine, world, now, .. } = &mut watched.bench;
-    engine.set_account(facts("$G", tiers(limits)), *now, world).expect("admitted");
-    watched.settle();
-    assert!(watched.bench.got("answer").concat().contains("10026"));
-    assert!(!watched.disk.exists("/js/$G/streams/S/obs/c".as_ref()));
 }
 
 #[test]
@@ -489,10 +338,10 @@ fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue()
 }
 
 /// Messages in a stream of three blocks. They take turns at 50 subjects, and the first has the subject `S.0`.
-const STORED: usize = 100;
+pub(crate) const STORED: usize = 100;
 
 /// A stream whose blocks are neither loaded nor marked, as after a start.
-fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
+pub(crate) fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
     let Watched { mut bench, disk, .. } = Watched::new();
     bench.create("S", &format!(r#","subjects":["S.*"],"allow_direct":true{config}"#));
     prepare(&mut bench);
@@ -510,13 +359,13 @@ fn cold_stream(config: &str, prepare: impl FnOnce(&mut Bench)) -> Watched {
 const IN_BLOCK: u64 = 42;
 
 /// Stores about `count` blocks of 4 MiB under the subject `S.0`.
-fn add_blocks(bench: &mut Bench, count: u64) {
+pub(crate) fn add_blocks(bench: &mut Bench, count: u64) {
     (0..count * IN_BLOCK).for_each(|_| drop(bench.request("S.0", &"x".repeat(100_000))));
 }
 
 impl Watched {
     /// Starts after the duplicate window has passed, so that no message is read for its id.
-    fn restarted(disk: Arc<SimDisk>) -> Watched {
+    pub(crate) fn restarted(disk: Arc<SimDisk>) -> Watched {
         let (accounts, later) = ([("$G", tiers(AccountLimits::UNLIMITED))], 1_700_010_000);
         let bench =
             Bench::started(disk.clone(), settings(), &accounts, Timestamp::from_seconds(later));
@@ -524,62 +373,16 @@ impl Watched {
     }
 
     /// Checks that `action` has a job load a block, and itself reads no more than a few windows.
-    fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
+    pub(crate) fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
         let work = self.under_lock(action);
         assert!(work.bytes_read < 1 << 20, "{what}: {work:?}");
         assert!(self.in_jobs.bytes_read > 1 << 20, "{what} needed no block");
     }
 
     /// The numbers that the payloads sent to `to` begin with.
-    fn numbers(&self, to: &str) -> Vec<usize> {
+    pub(crate) fn numbers(&self, to: &str) -> Vec<usize> {
         let sent = self.bench.world.sent.iter().filter(|(subject, ..)| subject == to);
         sent.filter_map(|(.., body)| str::from_utf8(body.get(..4)?).ok()?.parse().ok()).collect()
-    }
-}
-
-#[test]
-fn gets_load_blocks_only_in_jobs() {
-    let gets: [(&str, &[usize]); 6] = [
-        (r#"{"seq":30}"#, &[29]),
-        (r#"{"last_by_subj":"S.7"}"#, &[57]),
-        (r#"{"seq":20,"next_by_subj":"S.7"}"#, &[57]),
-        (r#"{"start_time":"2023-11-14T22:13:50Z"}"#, &[30]),
-        (r#"{"seq":2,"batch":5,"next_by_subj":"*.7"}"#, &[7, 57]),
-        (r#"{"multi_last":["S.7","S.45"],"up_to_seq":60}"#, &[45, 57]),
-    ];
-    let disk = cold_stream(r#","max_msgs_per_subject":2"#, |_| {}).disk;
-    let started = || Watched::restarted(Arc::new(disk.fork(2)));
-    for (body, expected) in gets {
-        let mut watched = started();
-        watched.check_loads_in_jobs(body, |watched| watched.ask("DIRECT.GET.S", body));
-        assert_eq!(watched.numbers("answer"), expected, "{body}");
-        if let [number] = expected {
-            let mut watched = started();
-            watched.check_loads_in_jobs(body, |watched| watched.ask("STREAM.MSG.GET.S", body));
-            let response: Value =
-                serde_json::from_str(&watched.bench.got("answer")[0]).expect("JSON");
-            assert_eq!(response["message"]["seq"], number + 1, "{body}");
-        }
-    }
-}
-
-#[test]
-fn publishes_load_blocks_only_in_jobs_and_keep_their_order() {
-    let expects = "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 58\r\n\r\n";
-    let cases = [
-        (r#","max_msgs_per_subject":2"#, "", STORED),
-        (r#","max_msgs":100"#, "", STORED),
-        (r#","max_msgs_per_subject":9"#, expects, STORED + 2),
-    ];
-    for (config, header, left) in cases {
-        let mut watched = cold_stream(config, |_| {});
-        watched.check_loads_in_jobs(config, |watched| {
-            watched.bench.publish_in("$G", "S.7", "first", header, "x");
-            watched.bench.publish_in("$G", "S.45", "second", "", "x");
-        });
-        assert_eq!(watched.bench.got("first"), [r#"{"stream":"S","seq":101}"#], "{config}");
-        assert_eq!(watched.bench.got("second"), [r#"{"stream":"S","seq":102}"#], "{config}");
-        assert_eq!(watched.messages(), left, "{config}");
     }
 }
 
@@ -661,80 +464,6 @@ fn a_dead_letter_loads_its_block_in_a_job() {
 }
 
 #[test]
-fn a_block_that_cannot_be_loaded_holds_no_publish_back_for_good() {
-    let mut watched = cold_stream(r#","max_msgs":100"#, |_| {});
-    watched.disk.set_descriptors(Some(0));
-    watched.under_lock(|watched| watched.bench.publish_in("$G", "S.7", "answer", "", "x"));
-    assert_eq!(watched.bench.got("answer").len(), 1);
-}
-
-/// A reader that needed a task for each block had the store lent again before anything that waited was served.
-#[test]
-fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
-    let readers = [
-        ("CONSUMER.MSG.NEXT.S.slow", r#"{"batch":100,"no_wait":true}"#),
-        ("DIRECT.GET.S", r#"{"seq":1,"batch":100,"next_by_subj":"*.*"}"#),
-    ];
-    for (call, body) in readers {
-        let mut watched = cold_stream(r#","retention":"interest""#, |bench| {
-            bench.consumer("S", "slow", r#","filter_subject":"*.*""#);
-            bench.consumer("S", "other", "");
-        });
-        watched.bench.world.listeners.extend(["answer", "other"].map(str::to_owned));
-        watched.ask(call, body);
-        let mut is_sent = false;
-        while watched.bench.got("stored").is_empty() || watched.numbers("other").is_empty() {
-            watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
-            let jobs = watched.bench.start_commit();
-            if !jobs.is_empty() && !std::mem::replace(&mut is_sent, true) {
-                watched.bench.publish_in(
-                    "$G",
-                    "$JS.API.CONSUMER.MSG.NEXT.S.other",
-                    "other",
-                    "",
-                    "1",
-                );
-                watched.bench.publish_in("$G", "S.0", "stored", "", "x");
-            }
-            jobs.iter().for_each(|job| watched.run(job));
-        }
-        assert!(watched.numbers("answer").len() < STORED / 2, "{call}");
-        watched.settle();
-        assert_eq!(watched.numbers("answer"), Vec::from_iter(0..STORED), "{call}");
-    }
-}
-
-#[test]
-fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
-    let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
-        bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
-        bench.request("S.rare", "first");
-        // One task searches a block or two, so three blocks would be too few.
-        add_blocks(bench, 2);
-    });
-    watched.bench.request("S.rare", "last");
-    watched.bench.request("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
-    watched.bench.world.listeners.push("answer".to_owned());
-    watched.ask("CONSUMER.MSG.NEXT.S.c", "1");
-    let id = watched.bench.engine.hosted("$G", "S").expect("the stream");
-    let last = |watched: &Watched| watched.bench.engine.stream(id).map(|s| s.last_sequence());
-    let (before, mut tasks) = (last(&watched), 0);
-    while last(&watched) == before {
-        watched.bench.engine.work(watched.bench.now, &mut watched.bench.world);
-        for job in watched.bench.start_commit() {
-            tasks += 1;
-            if tasks == 1 {
-                watched.bench.publish_in("$G", "S.0", "", "", "x");
-            }
-            watched.run(&job);
-        }
-    }
-    assert!(tasks <= 2 && watched.bench.got("answer").is_empty(), "{tasks} tasks came first");
-    watched.settle();
-    assert_eq!(watched.bench.got("answer"), ["last"]);
-}
-
-#[test]
 fn a_get_of_one_block_does_not_wait_for_long_tasks() {
     let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
     (0..4).for_each(|_| watched.bench.engine.jobs.spawn_free("$G", ()));
@@ -742,17 +471,6 @@ fn a_get_of_one_block_does_not_wait_for_long_tasks() {
     watched.ask("DIRECT.GET.S", r#"{"seq":1,"next_by_subj":"*.7"}"#);
     watched.settle();
     assert_eq!(watched.numbers("answer"), [7]);
-}
-
-/// The reply went on in later turns. A put removed a listed message meanwhile, and the reply ended with 404.
-#[test]
-fn the_last_messages_of_many_subjects_are_those_of_one_moment() {
-    let mut watched = cold_stream(r#","max_msgs_per_subject":1"#, |_| {});
-    watched.ask("DIRECT.GET.S", r#"{"multi_last":["S.*"]}"#);
-    watched.bench.publish_in("$G", "S.49", "stored", "", "x");
-    watched.settle();
-    assert_eq!(watched.numbers("answer"), Vec::from_iter(STORED / 2..STORED));
-    assert_eq!(watched.bench.got("stored").len(), 1);
 }
 
 /// A cluster applies entries right after each turn of the engine, and so took the store every time.

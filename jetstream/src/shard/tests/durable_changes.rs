@@ -5,7 +5,7 @@ use super::*;
 use crate::shard::scheduler::job::JobClass;
 
 /// A server with a stream in files that has messages and a consumer, and one in memory.
-fn bench(disk: &Arc<SimDisk>) -> Bench {
+pub(crate) fn bench(disk: &Arc<SimDisk>) -> Bench {
     let mut bench = Bench::on(disk.clone());
     bench.create("S", r#","subjects":["s.*"]"#);
     bench.create("M", r#","storage":"memory""#);
@@ -17,7 +17,7 @@ fn bench(disk: &Arc<SimDisk>) -> Bench {
 }
 
 /// How many syncs there were.
-fn syncs(disk: &SimDisk) -> u64 {
+pub(crate) fn syncs(disk: &SimDisk) -> u64 {
     disk.sync_counts().files + disk.sync_counts().directories
 }
 
@@ -110,84 +110,6 @@ fn a_consumer_is_told_of_when_its_stream_is_durable() {
     bench.finish(&of_stream);
     bench.settle();
     assert_eq!((bench.got("stream").len(), bench.got("consumer").len()), (1, 1));
-}
-
-#[test]
-fn a_change_that_cannot_be_made_durable_is_answered_with_an_error() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = bench(&disk);
-    let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
-    bench.publish_in("$G", "$JS.API.STREAM.UPDATE.S", "answer", "", update);
-    disk.set_fault(disk.calls(), crate::disk::Fault::FailFromNow);
-    bench.settle();
-    let response = bench.got("answer").concat();
-    assert!(response.contains(r#""error""#), "{response}");
-}
-
-#[test]
-fn streams_that_did_not_change_are_stopped_without_writing() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = bench(&disk);
-    bench.engine.stop(bench.now, &mut bench.world);
-    let mut bench = Bench::on(disk.clone());
-    let before = disk.calls();
-    bench.engine.stop(bench.now, &mut bench.world);
-    assert_eq!(disk.calls(), before);
-    let mut bench = Bench::on(disk);
-    assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 3);
-}
-
-#[test]
-fn a_reset_is_answered_when_it_is_written() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = bench(&disk);
-    let before = syncs(&disk);
-    bench.publish_in("$G", "$JS.API.CONSUMER.RESET.S.c", "answer", "", r#"{"seq":3}"#);
-    assert_eq!((syncs(&disk), bench.got("answer").len()), (before, 0));
-    bench.settle();
-    assert!(bench.got("answer").concat().contains(r#""reset_seq":3"#));
-    drop(bench);
-    disk.power_loss();
-    assert_eq!(Bench::on(disk).api("CONSUMER.INFO.S.c", "")["num_pending"], 1);
-}
-
-/// Power is lost at every call of a creation. Whatever it leaves, the same can be created after it,
-/// and is there after the next loss.
-#[test]
-fn a_creation_that_was_cut_short_can_be_repeated() {
-    let create = |bench: &mut Bench| {
-        let stream = bench.create("N", r#","subjects":["n"]"#);
-        let consumer = bench.consumer("N", "d", r#","deliver_policy":"new""#);
-        [stream, consumer].iter().all(|response| response["error"].is_null())
-    };
-    for number in 0.. {
-        let disk = Arc::new(SimDisk::new(number));
-        let mut bench = bench(&disk);
-        disk.set_fault(disk.calls() + number, crate::disk::Fault::Crash);
-        bench.publish_in("$G", "$JS.API.STREAM.CREATE.N", "", "", r#"{"name":"N"}"#);
-        bench.settle();
-        let body = r#"{"stream_name":"N","config":{"durable_name":"d"}}"#;
-        bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.N.d", "", "", body);
-        bench.settle();
-        let is_over = !disk.is_crashed();
-        drop(bench);
-        disk.power_loss();
-        let mut bench = Bench::on(disk.clone());
-        if bench.api("STREAM.INFO.N", "")["error"].is_null() {
-            bench.api("STREAM.DELETE.N", "");
-        }
-        assert!(create(&mut bench), "call {number}: {:?}", bench.world.log);
-        drop(bench);
-        disk.power_loss();
-        let mut bench = Bench::on(disk);
-        let found = bench.api("STREAM.INFO.N", "");
-        assert_eq!(found["config"]["subjects"][0], "n", "call {number}: {found}");
-        assert_eq!(bench.api("CONSUMER.INFO.N.d", "")["name"], "d", "call {number}");
-        if is_over {
-            assert!(number > 10, "nothing is written");
-            return;
-        }
-    }
 }
 
 /// Who takes down hundreds of consumers waited for a sync of each.

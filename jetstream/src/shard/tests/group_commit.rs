@@ -3,33 +3,33 @@
 use super::*;
 
 impl Bench {
-    pub(super) fn start_commit(&mut self) -> Vec<Job> {
+    pub(crate) fn start_commit(&mut self) -> Vec<Job> {
         self.engine.start_commit(self.now, &mut self.world);
         std::iter::from_fn(|| self.engine.next_job()).collect()
     }
 
     /// Runs the tasks that create files, and none of the syncs that follow.
-    pub(super) fn create_files(&mut self) {
+    pub(crate) fn create_files(&mut self) {
         while let Some(task) = self.engine.jobs.pop_short() {
             self.finish(&[task]);
         }
     }
 
-    pub(super) fn finish(&mut self, jobs: &[Job]) {
+    pub(crate) fn finish(&mut self, jobs: &[Job]) {
         for job in jobs {
             job.run();
             self.engine.finish(job, self.now, &mut self.world);
         }
     }
 
-    fn work(&mut self) {
+    pub(crate) fn work(&mut self) {
         while self.engine.has_work() {
             self.engine.work(self.now, &mut self.world);
         }
     }
 
     /// What was sent to a subject so far.
-    pub(super) fn got(&self, subject: &str) -> Vec<String> {
+    pub(crate) fn got(&self, subject: &str) -> Vec<String> {
         let mine = self.world.sent.iter().filter(|(to, ..)| to == subject);
         mine.map(|(.., body)| String::from_utf8_lossy(body).into_owned()).collect()
     }
@@ -155,26 +155,6 @@ fn a_failed_sync_is_told_to_publishers() {
 }
 
 #[test]
-fn a_removal_is_durable_before_it_is_answered() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::on(disk.clone());
-    bench.create("S", "");
-    for n in 0..3 {
-        bench.request("S", &n.to_string());
-    }
-    bench.world.listeners.push("inbox".to_owned());
-    let body = r#"{"seq":2,"no_erase":true}"#;
-    bench.publish_in("$G", "$JS.API.STREAM.MSG.DELETE.S", "inbox", "", body);
-    assert_eq!(bench.got("inbox"), [""; 0]);
-    bench.settle();
-    assert!(bench.got("inbox").concat().contains(r#""success":true"#));
-    drop(bench);
-    disk.power_loss();
-    let mut bench = Bench::on(disk);
-    assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 2);
-}
-
-#[test]
 fn streams_that_several_threads_open_come_back() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
@@ -196,14 +176,14 @@ fn streams_that_several_threads_open_come_back() {
     }));
     let mut world = World::default();
     let limits = tiers(AccountLimits::UNLIMITED);
-    let facts = AccountSpec {
+    let spec = AccountSpec {
         name: "$G".to_owned(),
         limits,
         is_system: false,
         asks_elsewhere: false,
         owns_cluster_traffic: false,
     };
-    engine.set_account(facts, bench.now, &mut world).expect("the server has room");
+    engine.set_account(spec, bench.now, &mut world).expect("the server has room");
     assert!(world.log.iter().all(|line| !line.contains("rror")), "{:?}", world.log);
     let mut bench = Bench { engine, world, ..bench };
     bench.settle();

@@ -61,30 +61,6 @@ fn streams_of_an_account_share_no_subjects() {
 }
 
 #[test]
-fn consumers_of_a_stream_are_counted_once_each() {
-    let mut server = TestServer::new();
-    server.stream(json!({
-        "name": "MAXC", "subjects": ["in.maxc.>"], "storage": "memory", "max_consumers": 2
-    }));
-    assert_eq!(server.info("MAXC")["config"]["max_consumers"], 2);
-    let pull = json!({
-        "durable_name": "maxc_foo", "filter_subject": "in.maxc.foo", "ack_policy": "explicit"
-    });
-    server.consumer("MAXC", pull.clone());
-    server.consumer("MAXC", pull);
-    let request = json!({
-        "stream_name": "MAXC", "config": {"durable_name": "maxc_baz", "ack_policy": "explicit"},
-        "action": "create"
-    });
-    for _ in 0..2 {
-        let created = server.api("CONSUMER.DURABLE.CREATE.MAXC.maxc_baz", &request);
-        assert!(created["error"].is_null(), "{created}");
-    }
-    let _inbox = server.subscribe("d");
-    assert_eq!(code(&server.create_consumer("MAXC", json!({"deliver_subject": "d"}))), 10026);
-}
-
-#[test]
 fn account_information_is_given_whatever_the_request_carries() {
     let mut server = TestServer::new();
     let fields = [("Accept-Encoding", "json"), ("Authorization", "s3cr3t")];
@@ -367,24 +343,6 @@ fn account_with_limits_counts_streams_and_consumers() {
 }
 
 #[test]
-fn updates_stay_possible_when_the_limits_are_used_up() {
-    for storage in ["memory", "file"] {
-        let limits = AccountLimits {
-            max_memory: 128,
-            max_storage: 128,
-            max_streams: 1,
-            ..AccountLimits::UNLIMITED
-        };
-        let mut server = TestServer::limited(limits);
-        let config =
-            json!({"name": "TEST", "subjects": ["foo"], "storage": storage, "max_bytes": 32});
-        server.stream(config.clone());
-        server.stream(config);
-        server.change("TEST", &json!({"max_bytes": 16}));
-    }
-}
-
-#[test]
 fn usage_of_an_account_is_what_its_streams_hold() {
     for (storage, field) in [("memory", "memory"), ("file", "storage")] {
         let limits =
@@ -465,27 +423,6 @@ fn streams_for_several_replicas_take_the_room_of_one_copy() {
     }
 }
 
-/// A stream that was told by an update to have three replicas could not be opened by the reference.
-#[test]
-fn only_a_stream_of_a_cluster_has_several_replicas() {
-    let mut server = TestServer::new();
-    server.stream(json!({"name": "TEST"}));
-    server.publish("TEST", "message");
-    let update = |server: &mut TestServer, replicas: i64| {
-        let config = json!({"name": "TEST", "num_replicas": replicas});
-        let response = server.api("STREAM.UPDATE.TEST", config);
-        response["error"]["err_code"].as_u64().unwrap_or(0)
-    };
-    assert_eq!(update(&mut server, 3), 10074);
-    assert_eq!(server.info("TEST")["config"]["num_replicas"], 1);
-    server.down_while(|disk| reconfigure(disk, &json!({"num_replicas": 3})));
-    assert_eq!(server.messages("TEST"), 1);
-    assert_eq!(update(&mut server, 5), 10074);
-    assert_eq!(update(&mut server, 1), 0);
-    assert_eq!(server.info("TEST")["config"]["num_replicas"], 1);
-    assert_eq!(update(&mut server, 3), 10074);
-}
-
 #[test]
 fn a_stored_stream_beyond_the_size_limits_runs_and_can_be_corrected() {
     let mut server = TestServer::new();
@@ -515,37 +452,6 @@ fn a_stream_with_more_subjects_than_allowed_can_be_created_again_as_it_is() {
     other["name"] = json!("OTHER");
     let refused = server.api("STREAM.CREATE.OTHER", other);
     assert_eq!(refused["error"]["err_code"], 10052);
-}
-
-#[test]
-fn reservations_stop_at_the_limits_of_server_and_account() {
-    for storage in ["file", "memory"] {
-        for (of_account, create, update, fits) in [
-            (-1, 682, 683, true),
-            (-1, 1024, 1025, false),
-            (-1, 1023, 1024, true),
-            (512, 341, 342, true),
-            (512, 512, 513, false),
-            (512, 511, 512, true),
-        ] {
-            let limits = AccountLimits {
-                max_memory: of_account,
-                max_storage: of_account,
-                ..AccountLimits::UNLIMITED
-            };
-            let settings = Settings { max_memory: 1024, max_store: 1024, ..settings() };
-            let mut server = TestServer::with(settings, &[("$G", tiers(limits))]);
-            let kind = if storage == "file" { StorageType::File } else { StorageType::Memory };
-            server.stream(json!({"name": "TEST", "storage": storage, "max_bytes": create}));
-            assert_eq!(server.engine.usage().reserved.get(kind), create);
-            let updated = server.try_change("TEST", &json!({"max_bytes": update}));
-            assert_eq!(updated["error"].is_null(), fits, "{storage} {update}: {updated}");
-            let reserved = if fits { update } else { create };
-            assert_eq!(server.engine.usage().reserved.get(kind), reserved);
-            server.api("STREAM.DELETE.TEST", "");
-            assert_eq!(server.engine.usage().reserved.get(kind), 0);
-        }
-    }
 }
 
 #[test]
@@ -867,22 +773,6 @@ fn sources_are_checked_the_same_with_an_empty_external() {
     }
 }
 
-#[test]
-fn huge_reservations_are_refused_and_do_not_overflow() {
-    for limit in [1024, -1] {
-        let limits =
-            AccountLimits { max_memory: limit, max_storage: limit, ..AccountLimits::UNLIMITED };
-        let mut server = TestServer::limited(limits);
-        for (storage, expected) in [("file", 10047), ("memory", 10028)] {
-            server.stream(json!({"name": storage, "storage": storage, "max_bytes": 512}));
-            let huge = json!({"name": "HUGE", "storage": storage, "max_bytes": i64::MAX});
-            assert_eq!(code(&server.create(huge)), expected, "{storage} {limit}");
-            let updated = server.try_change(storage, &json!({"max_bytes": i64::MAX}));
-            assert_eq!(code(&updated), expected, "{storage} {limit}");
-        }
-    }
-}
-
 /// The time of the first restart took its place in the reference. Who sources the stream takes it for
 /// another one then.
 #[test]
@@ -894,29 +784,4 @@ fn a_stream_stays_as_old_as_it_is() {
     server.change("S", &json!({"max_msgs": 1}));
     server.down(Duration::from_secs(100));
     assert_eq!(server.info("S")["created"], created);
-}
-
-/// In the reference, a consumer's name that was too long deleted the stream called `obs` of the same account.
-#[test]
-fn a_consumer_that_is_refused_touches_nothing_else() {
-    let mut server = TestServer::new();
-    for name in ["obs", "S"] {
-        server.stream(json!({"name": name}));
-        server.publish(name, "");
-        server.consumer(name, json!({"durable_name": "C", "ack_policy": "explicit"}));
-    }
-    let long = "a".repeat(256);
-    for kind in ["durable_name", "name"] {
-        assert_eq!(code(&server.create_consumer("S", json!({kind: long}))), 10102);
-    }
-    // One that is there already keeps its messages.
-    let message = server.pull_one("S", "C");
-    server.ack(&message);
-    let again = json!({"durable_name": "C", "ack_policy": "none"});
-    assert_eq!(code(&server.create_consumer("S", again)), 10012);
-    assert_eq!(server.consumer_info("S", "C")["ack_floor"]["stream_seq"], 1);
-    server.restart();
-    assert_eq!((server.messages("obs"), server.messages("S")), (1, 1));
-    assert_eq!(server.consumer_info("obs", "C")["num_pending"], 1);
-    assert_eq!(server.consumer_info("S", "C")["ack_floor"]["stream_seq"], 1);
 }

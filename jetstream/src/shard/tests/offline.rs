@@ -1,7 +1,6 @@
 //! Assets that a newer server stored.
 
 use super::*;
-use crate::api::level::SERVER_VERSION;
 use crate::disk::Durability;
 use crate::store::file::record::NamedHash;
 use serde_json::json;
@@ -10,7 +9,7 @@ use std::path::{Path, PathBuf};
 const REASON: &str = "unsupported - required API level: 99, current API level: 5";
 
 /// Changes a `meta.inf` as a newer server would have written it.
-pub(super) fn edit(disk: &SimDisk, dir: &str, hashed: &str, change: impl FnOnce(&mut Value)) {
+pub(crate) fn edit(disk: &SimDisk, dir: &str, hashed: &str, change: impl FnOnce(&mut Value)) {
     let dir = PathBuf::from(dir);
     let content = disk.read(&dir.join("meta.inf")).expect("it is there");
     let mut meta: Value = serde_json::from_slice(&content).expect("JSON");
@@ -23,12 +22,12 @@ pub(super) fn edit(disk: &SimDisk, dir: &str, hashed: &str, change: impl FnOnce(
     }
 }
 
-fn level(meta: &mut Value) {
+pub(crate) fn level(meta: &mut Value) {
     meta["metadata"]["_nats.req.level"] = json!("99");
 }
 
 /// Streams `S` and `T` with a consumer each, stored; then changed.
-fn stored(change: impl FnOnce(&SimDisk)) -> (Arc<SimDisk>, Bench) {
+pub(crate) fn stored(change: impl FnOnce(&SimDisk)) -> (Arc<SimDisk>, Bench) {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     for name in ["S", "T"] {
@@ -145,40 +144,6 @@ fn a_consumer_of_a_newer_level_stops_its_stream() {
     assert_eq!(bench.api("CONSUMER.DELETE.S.c", "")["success"], true);
     let mut bench = Bench::on(disk);
     assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 1, "nothing keeps it any more");
-}
-
-#[test]
-fn versions_are_shown_and_only_the_needed_level_is_stored() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::on(disk.clone());
-    let given =
-        r#","metadata":{"_nats.ver":"mine","_nats.level":"mine","_nats.req.level":"9","a":"b"}"#;
-    let shown = |level: &str| json!({"_nats.req.level": level, "_nats.ver": SERVER_VERSION, "_nats.level": "5", "a": "b"});
-    let stored = |path: &str| -> Value {
-        let content = disk.read(Path::new(path)).expect("it is there");
-        serde_json::from_slice::<Value>(&content).expect("JSON")["metadata"].clone()
-    };
-    for _ in 0..2 {
-        assert_eq!(bench.create("S", given)["config"]["metadata"], shown("0"));
-    }
-    assert_eq!(bench.api("STREAM.INFO.S", "")["config"]["metadata"], shown("0"));
-    let update = format!(r#"{{"name":"S","allow_msg_ttl":true{given}}}"#);
-    assert_eq!(bench.api("STREAM.UPDATE.S", &update)["config"]["metadata"], shown("1"));
-    let expected = json!({"_nats.req.level": "1", "a": "b"});
-    assert_eq!(stored("/js/$G/streams/S/meta.inf"), expected);
-    assert_eq!(bench.api("STREAM.LIST", "")["streams"][0]["config"]["metadata"], expected);
-    for _ in 0..2 {
-        assert_eq!(bench.consumer("S", "c", given)["config"]["metadata"], shown("0"));
-    }
-    assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["metadata"], shown("0"));
-    let expected = json!({"_nats.req.level": "0", "a": "b"});
-    assert_eq!(stored("/js/$G/streams/S/obs/c/meta.inf"), expected);
-    assert_eq!(bench.api("CONSUMER.LIST.S", "")["consumers"][0]["config"]["metadata"], expected);
-    let until = r#"{"pause_until":"2030-01-01T00:00:00Z"}"#;
-    assert_eq!(bench.api("CONSUMER.PAUSE.S.c", until)["paused"], true);
-    assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["metadata"], shown("1"));
-    assert_eq!(bench.api("CONSUMER.PAUSE.S.c", "")["paused"], false);
-    assert_eq!(bench.api("CONSUMER.INFO.S.c", "")["config"]["metadata"], shown("0"));
 }
 
 #[test]

@@ -50,22 +50,9 @@ fn last_message_is_found_on_subjects_added_later() {
 }
 
 /// The subjects of a stream with the number of their messages.
-fn subjects(server: &mut TestServer, filter: &str) -> Value {
+pub(crate) fn subjects(server: &mut TestServer, filter: &str) -> Value {
     let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": filter}));
     info["state"]["subjects"].clone()
-}
-
-/// Clients that ask for page after page take the offset of the reply for that of their request.
-#[test]
-fn a_page_of_subjects_behind_the_end_has_the_offset_asked_for() {
-    both(|server, storage| {
-        server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
-        server.publish("foo", "OK");
-        let page = json!({"subjects_filter": ">", "offset": 4});
-        let info = server.api("STREAM.INFO.TEST", page);
-        assert_eq!((&info["total"], &info["offset"]), (&json!(1), &json!(4)));
-        assert!(info["state"].get("subjects").is_none());
-    });
 }
 
 #[test]
@@ -74,41 +61,6 @@ fn a_request_that_contradicts_itself_is_told_so_without_its_stream() {
     let both_ways = json!({"seq": 1, "last_by_subj": "foo"});
     assert_eq!(code(&server.api("STREAM.MSG.GET.NONE", both_ways)), 10003);
     assert_eq!(code(&server.api("STREAM.MSG.GET.NONE", json!({"seq": 1}))), 10059);
-}
-
-#[test]
-fn subjects_are_counted_through_deletes_purges_and_restarts() {
-    both(|server, storage| {
-        server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
-        for (subject, count) in [("foo", 2), ("bar", 1), ("baz", 2), ("bar", 2)] {
-            server.publish_many(subject, count);
-        }
-        let check = |server: &mut TestServer, expected: Value| {
-            assert_eq!(subjects(server, ">"), expected);
-            assert_eq!(subjects(server, "*"), expected);
-            let count = expected.as_object().map_or(0, serde_json::Map::len);
-            assert_eq!(server.state("TEST")["num_subjects"].as_u64().unwrap_or(0), count as u64);
-        };
-        check(server, json!({"foo": 2, "bar": 3, "baz": 2}));
-        assert_eq!(subjects(server, "foo"), json!({"foo": 2}));
-        server.delete_message("TEST", 6);
-        check(server, json!({"foo": 2, "bar": 2, "baz": 2}));
-        server.delete_message("TEST", 5);
-        server.publish("baz", "ok");
-        check(server, json!({"foo": 2, "bar": 2, "baz": 2}));
-        server.purge("TEST", json!({"filter": "bar"}));
-        check(server, json!({"foo": 2, "baz": 2}));
-        if storage == "file" {
-            server.restart();
-            check(server, json!({"foo": 2, "baz": 2}));
-        }
-        let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": ">"}));
-        assert_eq!((&info["total"], &info["limit"]), (&json!(2), &json!(100_000)));
-        server.purge("TEST", "");
-        check(server, json!(null));
-        let info = server.api("STREAM.INFO.TEST", json!({"subjects_filter": ">"}));
-        assert_eq!((&info["total"], &info["limit"]), (&json!(0), &json!(0)));
-    });
 }
 
 #[test]
@@ -346,56 +298,6 @@ fn many_last_messages_are_got_in_pages() {
             from += page;
         }
     }
-}
-
-#[test]
-fn purge_past_the_end_leaves_no_subjects() {
-    both(|server, storage| {
-        server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
-        server.publish("foo", "");
-        assert_eq!(subjects(server, ">"), json!({"foo": 1}));
-        server.purge("TEST", json!({"seq": 100}));
-        assert_eq!(subjects(server, ">"), json!(null));
-    });
-}
-
-#[test]
-fn purge_up_to_a_sequence_leaves_it_first_and_no_gap() {
-    both(|server, storage| {
-        server.stream(json!({"name": "TEST", "subjects": ["test"], "storage": storage}));
-        let body = "x".repeat(100);
-        for _ in 0..2000 {
-            server.publish("test", &body);
-        }
-        assert_eq!(server.purge("TEST", json!({"seq": 1800})), 1799);
-        let state = server.state("TEST");
-        for (field, value) in [("messages", 201), ("first_seq", 1800), ("last_seq", 2000)] {
-            assert_eq!(state[field], value, "{field}");
-        }
-        assert!(state["num_deleted"].is_null());
-    });
-}
-
-#[test]
-fn purge_up_to_a_gap_moves_on_to_what_follows_it() {
-    both(|server, storage| {
-        server.stream(json!({"name": "TEST", "subjects": ["test.*"], "storage": storage}));
-        let body = "x".repeat(100);
-        server.publish("test.start", &body);
-        for _ in 0..2000 {
-            server.publish("test.mid", &body);
-        }
-        server.publish("test.end", &body);
-        server.purge("TEST", json!({"filter": "test.mid"}));
-        let state = server.state("TEST");
-        assert_eq!((&state["messages"], &state["num_deleted"]), (&json!(2), &json!(2000)));
-        server.purge("TEST", json!({"seq": 1800}));
-        let state = server.state("TEST");
-        for (field, value) in [("messages", 1), ("first_seq", 2002), ("last_seq", 2002)] {
-            assert_eq!(state[field], value, "{field}");
-        }
-        assert!(state["num_deleted"].is_null());
-    });
 }
 
 #[test]

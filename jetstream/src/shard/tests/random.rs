@@ -15,7 +15,7 @@ impl Bench {
             .collect()
     }
 
-    pub(super) fn check(&self) {
+    pub(crate) fn check(&self) {
         for entry in self.engine.streams.values() {
             entry.stream.check_invariants();
         }

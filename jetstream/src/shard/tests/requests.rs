@@ -4,14 +4,14 @@
 
 /// What is sent.
 #[derive(Debug)]
-pub struct Message {
+pub(crate) struct Message {
     pub subject: String,
     pub header: String,
     pub body: Vec<u8>,
 }
 
 /// Makes one choice out of so many; each is at least one.
-pub struct Choices<'a>(pub &'a mut dyn FnMut(usize) -> usize);
+pub(crate) struct Choices<'a>(pub &'a mut dyn FnMut(usize) -> usize);
 
 const STREAMS: [&str; 4] = ["A", "B", "C", "a b"];
 const CONSUMERS: [&str; 3] = ["c", "d", ""];
@@ -204,17 +204,17 @@ const HEADER_VALUES: [&str; 18] = [
 
 impl Choices<'_> {
     /// A number below another one.
-    pub fn below(&mut self, count: usize) -> usize {
+    pub(crate) fn below(&mut self, count: usize) -> usize {
         (self.0)(count.max(1)).min(count.saturating_sub(1))
     }
 
     /// True once in so many times.
-    pub fn one_in(&mut self, count: usize) -> bool {
+    pub(crate) fn one_in(&mut self, count: usize) -> bool {
         self.below(count) == 0
     }
 
     /// One of these.
-    pub fn of<'a>(&mut self, all: &[&'a str]) -> &'a str {
+    pub(crate) fn of<'a>(&mut self, all: &[&'a str]) -> &'a str {
         all.get(self.below(all.len())).copied().unwrap_or_default()
     }
 
@@ -252,7 +252,7 @@ impl Choices<'_> {
     }
 
     /// A header block with fewer fields than that, or none.
-    pub fn header(&mut self, max: usize) -> String {
+    pub(crate) fn header(&mut self, max: usize) -> String {
         let mut header = String::new();
         for _ in 0..self.below(max) {
             let (name, value) = (self.of(&HEADERS), self.of(&HEADER_VALUES));
@@ -262,7 +262,7 @@ impl Choices<'_> {
     }
 
     /// The next message.
-    pub fn message(&mut self) -> Message {
+    pub(crate) fn message(&mut self) -> Message {
         let (stream, consumer) = (self.of(&STREAMS), self.of(&CONSUMERS));
         let (subject, body) = match self.below(14) {
             0 | 1 => {

@@ -1,16 +1,15 @@
 //! The system account, and what is dropped when too much comes at once.
 
 use super::*;
-use crate::disk::Fault;
 
-fn with_system() -> (Arc<SimDisk>, Bench) {
+pub(crate) fn with_system() -> (Arc<SimDisk>, Bench) {
     let disk = Arc::new(SimDisk::new(1));
     let accounts = [("$G", tiers(AccountLimits::UNLIMITED)), ("$SYS", None)];
     (disk.clone(), Bench::with(disk, settings(), &accounts))
 }
 
 impl Bench {
-    fn system(&mut self, call: &str) -> Vec<String> {
+    pub(crate) fn system(&mut self, call: &str) -> Vec<String> {
         self.request_in("$SYS", &format!("$JS.API.{call}"), "", "")
     }
 }
@@ -33,45 +32,6 @@ fn the_system_account_purges_accounts() {
     assert!(refused.contains("account name can not contain path separators"), "{refused}");
     assert!(refused.contains("\"err_code\":10051"), "{refused}");
     assert_eq!(code(&bench.create("S", "")), 0, "the account goes on");
-}
-
-#[test]
-fn the_system_account_has_no_streams() {
-    let (_, mut bench) = with_system();
-    let info: Value = serde_json::from_str(&bench.system("INFO")[0]).expect("JSON");
-    assert_eq!(info["type"], "io.nats.jetstream.api.v1.account_info_response");
-    assert_eq!(code(&info), 10039);
-    for call in
-        ["STREAM.CREATE.S", "STREAM.NAMES", "CONSUMER.MSG.NEXT.S.c", "DIRECT.GET.S", "NOTHING"]
-    {
-        let response: Value = serde_json::from_str(&bench.system(call)[0]).expect("JSON");
-        assert_eq!(response["type"], "io.nats.jetstream.api.v1.system_response", "{call}");
-        assert_eq!(code(&response), 10039, "{call}");
-    }
-    for call in [
-        "META.LEADER.STEPDOWN",
-        "META.RESCUE",
-        "SERVER.REMOVE",
-        "SERVER.EVACUATE",
-        "ACCOUNT.STREAM.MOVE.A.S",
-        "ACCOUNT.STREAM.CANCEL_MOVE.A.S",
-    ] {
-        assert_eq!(bench.system(call), [] as [String; 0], "{call}");
-        let subject = format!("$JS.API.{call}");
-        assert_eq!(bench.request_in("$G", &subject, "", ""), [] as [String; 0], "{call}");
-    }
-    for (call, kind) in [
-        ("STREAM.PEER.REMOVE.S", "stream_remove_peer_response"),
-        ("STREAM.PEER.EVACUATE.S", "stream_evacuate_peer_response"),
-        ("STREAM.CANCEL_MOVE.S", "stream_cancel_move_response"),
-        ("STREAM.LEADER.STEPDOWN.S", "stream_leader_stepdown_response"),
-        ("CONSUMER.LEADER.STEPDOWN.S.c", "consumer_leader_stepdown_response"),
-        ("CONSUMER.PEER.EVACUATE.S.c", "consumer_evacuate_peer_response"),
-    ] {
-        let response = bench.api(call, "");
-        assert_eq!(code(&response), 10010, "{call}");
-        assert_eq!(response["type"], format!("io.nats.jetstream.api.v1.{kind}"));
-    }
 }
 
 #[test]
@@ -100,38 +60,6 @@ fn messages_beyond_what_may_wait_are_refused() {
 }
 
 #[test]
-fn requests_beyond_what_may_wait_are_dropped_and_told_of() {
-    let settings = Settings { request_queue_limit: 2, info_queue_limit: 3, ..settings() };
-    let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
-    let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &everybody);
-    for n in 0..4 {
-        bench.publish_in("$G", "$JS.API.STREAM.PURGE.S", &format!("change.{n}"), "", "");
-        bench.publish_in("$G", "$JS.API.STREAM.NAMES", &format!("question.{n}"), "", "");
-    }
-    let replied = |bench: &Bench, kind: &str| {
-        bench.world.sent.iter().filter(|(to, ..)| to.starts_with(kind)).count()
-    };
-    assert_eq!((replied(&bench, "change."), replied(&bench, "question.")), (2, 3));
-    let due = bench.engine.next_deadline();
-    assert!(due.is_some_and(|at| at <= bench.now), "it is told at once");
-    bench.after(0);
-    let advisories: Vec<Value> = bench
-        .world
-        .sent
-        .iter()
-        .filter(|(to, ..)| to == "$JS.EVENT.ADVISORY.API.LIMIT_REACHED")
-        .map(|sent| serde_json::from_slice(&sent.3).expect("JSON"))
-        .collect();
-    let dropped: Vec<&Value> = advisories.iter().map(|advisory| &advisory["dropped"]).collect();
-    assert_eq!(dropped, [2, 1]);
-    assert_eq!(advisories[0]["type"], "io.nats.jetstream.advisory.v1.api_limit_reached");
-    let warning = "JetStream API queue limit reached, dropping 2 requests";
-    assert!(bench.world.log.iter().any(|line| line == warning));
-    bench.after(1);
-    assert_eq!(bench.api("STREAM.NAMES", "")["total"], 0);
-}
-
-#[test]
 fn a_backlog_counts_against_the_queue_limit_however_many_turns_it_takes() {
     let settings = Settings { info_queue_limit: 3, ..settings() };
     let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
@@ -148,33 +76,15 @@ fn a_backlog_counts_against_the_queue_limit_however_many_turns_it_takes() {
     assert!(bench.world.log.iter().any(|line| line == warning));
 }
 
-#[test]
-fn consumers_that_are_ready_wait_for_the_next_turn_when_this_one_is_over() {
-    let mut bench = Bench::new();
-    bench.create("S", r#","storage":"memory""#);
-    for name in ["a", "b", "c"] {
-        bench.world.listeners.push(format!("to.{name}"));
-        bench.consumer("S", name, &format!(r#","deliver_subject":"to.{name}""#));
-    }
-    bench.publish_in("$G", "S", "", "", "x");
-    let Bench { engine, world, now, .. } = &mut bench;
-    engine.commit(*now, world);
-    world.is_turn_over = true;
-    for served in 1..=3 {
-        engine.work(*now, world);
-        assert_eq!(world.sent.iter().filter(|(to, ..)| to.starts_with("to.")).count(), served);
-    }
-}
-
 impl Bench {
     /// The error that a publisher is told.
-    fn api_error(&mut self, subject: &str, body: &str) -> Value {
+    pub(crate) fn api_error(&mut self, subject: &str, body: &str) -> Value {
         let response: Value = serde_json::from_str(&self.request(subject, body)).expect("JSON");
         response["error"].clone()
     }
 
     /// Whether a message is acknowledged.
-    pub(super) fn stores(&mut self, subject: &str, body: &str) -> bool {
+    pub(crate) fn stores(&mut self, subject: &str, body: &str) -> bool {
         self.api_error(subject, body).is_null()
     }
 }
@@ -414,83 +324,4 @@ fn batches_that_met_a_full_disk_are_stored_whole_or_not_at_all() {
         assert!(held == Some(1) || held == Some(MESSAGES + 1), "{room}: {held:?}");
     }
     assert!(whole > 0);
-}
-
-#[test]
-fn a_write_that_fails_stops_one_stream_only() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::on(disk.clone());
-    bench.create("S", "");
-    bench.create("T", "");
-    assert!(bench.request("S", "stored").contains("\"seq\":1"));
-    disk.set_fault(disk.calls(), Fault::FailFromNow);
-    assert_eq!(bench.api_error("S", "lost")["err_code"], 10077);
-    disk.clear_faults();
-    assert!(bench.engine.failed().is_none());
-    assert_eq!(bench.api_error("S", "refused")["err_code"], 10077);
-    assert!(bench.request("T", "stored").contains("\"seq\":1"));
-    let wrong = bench.engine.check_health("", "", "").expect_err("it is told");
-    assert!(!wrong[0].missing && wrong[0].error.contains("'$G > S'"), "{wrong:?}");
-}
-
-/// A batch was half moved into its stream when the power went. A disk that fails while the rest is
-/// moved must not cost the rest: its stage was removed once the start was over.
-#[test]
-fn a_batch_whose_recovery_failed_keeps_its_stage() {
-    const MESSAGES: usize = 8;
-    let stage = std::path::Path::new("/js/$G/streams/S/batches");
-    let is_staged = |disk: &SimDisk| disk.list(stage).is_ok_and(|found| !found.is_empty());
-    let messages = |bench: &mut Bench| {
-        bench.api("STREAM.INFO.S", "")["state"]["messages"].as_u64().unwrap_or(0)
-    };
-    let mut failed_recoveries = 0;
-    // What a power loss leaves is for the disk's seed to say.
-    let (mut seed, mut step) = (0, 0);
-    while seed < 8 {
-        let disk = SimDisk::new(seed * 1_000 + step);
-        let mut bench = Bench::on(Arc::new(disk.clone()));
-        bench.create("S", r#","allow_atomic":true"#);
-        for n in 1..=MESSAGES {
-            let commit = if n == MESSAGES { "Nats-Batch-Commit: 1\r\n" } else { "" };
-            let header =
-                format!("NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {n}\r\n{commit}\r\n");
-            if n == MESSAGES {
-                disk.set_fault(disk.calls() + step, Fault::Crash);
-            }
-            bench.publish_in("$G", "S", "", &header, "x");
-            bench.settle();
-        }
-        if !disk.is_crashed() {
-            (seed, step) = (seed + 1, 0);
-            continue;
-        }
-        drop(bench);
-        disk.power_loss();
-        let before = messages(&mut Bench::on(Arc::new(disk.fork(step))));
-        for call in 0.. {
-            if !is_staged(&disk) {
-                break;
-            }
-            let damaged = disk.fork(call);
-            let fails_at = damaged.calls() + call;
-            damaged.set_fault(fails_at, Fault::FailFromNow);
-            let bench = Bench::on(Arc::new(damaged.clone()));
-            let failed = bench.world.log.iter().any(|line| line.contains("recovering a batch"));
-            let was_reached = damaged.calls() > fails_at;
-            drop(bench);
-            damaged.clear_faults();
-            if failed {
-                failed_recoveries += 1;
-                assert!(is_staged(&damaged), "crash {step}, failure {call}");
-                let after = messages(&mut Bench::on(Arc::new(damaged)));
-                assert_eq!(after, before, "crash {step}, failure {call}");
-            }
-            if !was_reached {
-                break;
-            }
-        }
-        assert!(before == 0 || before == MESSAGES as u64, "all of it or nothing");
-        step += 1;
-    }
-    assert!(failed_recoveries > 0, "the case came up");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// A message as a client sees it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Message {
+pub(crate) struct Message {
     pub subject: String,
     pub reply: String,
     pub header: String,
@@ -16,13 +16,13 @@ pub(super) struct Message {
 
 impl Message {
     /// The value of a header field, or empty.
-    pub fn field(&self, name: &str) -> &str {
+    pub(crate) fn field(&self, name: &str) -> &str {
         let start = format!("{name}: ");
         self.header.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default()
     }
 
     /// The status of a message without payload: what stands behind the version.
-    pub fn status(&self) -> &str {
+    pub(crate) fn status(&self) -> &str {
         self.header.lines().next().unwrap_or_default().trim_start_matches("NATS/1.0").trim()
     }
 
@@ -36,30 +36,30 @@ impl Message {
         [deliveries, stream, consumer, time, pending]
     }
 
-    pub fn deliveries(&self) -> u64 {
+    pub(crate) fn deliveries(&self) -> u64 {
         self.numbers()[0]
     }
 
-    pub fn stream_sequence(&self) -> u64 {
+    pub(crate) fn stream_sequence(&self) -> u64 {
         self.numbers()[1]
     }
 
-    pub fn consumer_sequence(&self) -> u64 {
+    pub(crate) fn consumer_sequence(&self) -> u64 {
         self.numbers()[2]
     }
 
-    pub fn stored_at(&self) -> u64 {
+    pub(crate) fn stored_at(&self) -> u64 {
         self.numbers()[3]
     }
 
-    pub fn pending(&self) -> u64 {
+    pub(crate) fn pending(&self) -> u64 {
         self.numbers()[4]
     }
 }
 
 /// A subscription of the test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Inbox(usize);
+pub(crate) struct Inbox(usize);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum To {
@@ -130,7 +130,7 @@ impl Router {
 }
 
 /// Header fields with their values.
-pub(super) type Fields<'a> = &'a [(&'static str, &'static str)];
+pub(crate) type Fields<'a> = &'a [(&'static str, &'static str)];
 
 /// A header block of these fields.
 fn header(fields: &[(&str, &str)]) -> String {
@@ -213,7 +213,7 @@ impl Host for Router {
 }
 
 /// An engine among clients. Unless a name says otherwise, everything happens in account `$G`.
-pub(super) struct TestServer {
+pub(crate) struct TestServer {
     pub engine: Shard,
     router: Router,
     pub now: Timestamp,
@@ -224,15 +224,15 @@ pub(super) struct TestServer {
 }
 
 impl TestServer {
-    pub fn new() -> TestServer {
+    pub(crate) fn new() -> TestServer {
         TestServer::with(settings(), &[("$G", tiers(AccountLimits::UNLIMITED))])
     }
 
-    pub fn limited(limits: AccountLimits) -> TestServer {
+    pub(crate) fn limited(limits: AccountLimits) -> TestServer {
         TestServer::with(settings(), &[("$G", tiers(limits))])
     }
 
-    pub fn with(settings: Settings, accounts: &[(&str, Option<Tiers>)]) -> TestServer {
+    pub(crate) fn with(settings: Settings, accounts: &[(&str, Option<Tiers>)]) -> TestServer {
         let disk = Arc::new(SimDisk::new(1));
         let accounts =
             accounts.iter().map(|(name, tiers)| ((*name).to_owned(), tiers.clone())).collect();
@@ -252,14 +252,14 @@ impl TestServer {
 
     fn add_accounts(&mut self) {
         for (name, limits) in self.accounts.clone() {
-            let facts = AccountSpec {
+            let spec = AccountSpec {
                 name,
                 limits,
                 is_system: false,
                 asks_elsewhere: false,
                 owns_cluster_traffic: false,
             };
-            let added = self.engine.set_account(facts, self.now, &mut self.router);
+            let added = self.engine.set_account(spec, self.now, &mut self.router);
             added.expect("the server has room");
         }
         self.run();
@@ -274,12 +274,12 @@ impl TestServer {
     }
 
     /// Stops and starts again; clients stay.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.down(Duration::ZERO);
     }
 
     /// Stops, and starts again when that time has passed.
-    pub fn down(&mut self, time: Duration) {
+    pub(crate) fn down(&mut self, time: Duration) {
         self.engine.stop(self.now, &mut self.router);
         self.run();
         self.now = self.now.saturating_add(time);
@@ -287,19 +287,19 @@ impl TestServer {
     }
 
     /// The power goes, and comes back; clients stay.
-    pub fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         self.disk.power_loss();
         self.revive();
     }
 
     /// The same with other settings.
-    pub fn restart_with(&mut self, settings: Settings) {
+    pub(crate) fn restart_with(&mut self, settings: Settings) {
         self.settings = settings;
         self.restart();
     }
 
     /// Stops, and starts again when something has been done to the disk.
-    pub fn down_while(&mut self, change: impl FnOnce(&SimDisk)) {
+    pub(crate) fn down_while(&mut self, change: impl FnOnce(&SimDisk)) {
         self.engine.stop(self.now, &mut self.router);
         self.run();
         change(&self.disk);
@@ -307,7 +307,7 @@ impl TestServer {
     }
 
     /// Has a stream use up sequences without messages.
-    pub fn skip(&mut self, stream: &str, count: u64) {
+    pub(crate) fn skip(&mut self, stream: &str, count: u64) {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let entry = self.engine.streams.get_mut(id).expect("a stream");
         let next = entry.stream.last_sequence().next();
@@ -317,7 +317,7 @@ impl TestServer {
     }
 
     /// Stores a message that came from a source of the stream.
-    pub fn store_sourced(&mut self, stream: &str, subject: &str, value: &str) {
+    pub(crate) fn store_sourced(&mut self, stream: &str, subject: &str, value: &str) {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let entry = self.engine.streams.get_mut(id).expect("a stream");
         let message = crate::stream::Inbound {
@@ -335,7 +335,7 @@ impl TestServer {
     }
 
     /// Puts empty messages into a stream's store, which is much quicker than publishing them.
-    pub fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
+    pub(crate) fn store_directly(&mut self, stream: &str, subjects: impl Iterator<Item = String>) {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let stream = &mut self.engine.streams.get_mut(id).expect("a stream").stream;
         for subject in subjects {
@@ -346,12 +346,12 @@ impl TestServer {
         notice_changes(stream, self.now);
     }
 
-    pub fn disk(&self) -> &SimDisk {
+    pub(crate) fn disk(&self) -> &SimDisk {
         &self.disk
     }
 
     /// Does everything there is to do now.
-    pub fn run(&mut self) {
+    pub(crate) fn run(&mut self) {
         loop {
             while let Some((account, to, message)) = self.router.queue.pop_front() {
                 for receiver in self.router.receivers(&account, &to) {
@@ -402,7 +402,7 @@ impl TestServer {
     }
 
     /// Lets time pass; what falls due happens at its moment.
-    pub fn after(&mut self, time: Duration) {
+    pub(crate) fn after(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         for _ in 0..100_000 {
             let Some(at) = self.engine.next_deadline().filter(|at| *at <= end) else {
@@ -416,19 +416,24 @@ impl TestServer {
         panic!("what is due is never done");
     }
 
-    pub fn seconds(&mut self, seconds: u64) {
+    pub(crate) fn seconds(&mut self, seconds: u64) {
         self.after(Duration::from_secs(seconds));
     }
 
-    pub fn millis(&mut self, millis: u64) {
+    pub(crate) fn millis(&mut self, millis: u64) {
         self.after(Duration::from_millis(millis));
     }
 
-    pub fn subscribe(&mut self, subject: &str) -> Inbox {
+    pub(crate) fn subscribe(&mut self, subject: &str) -> Inbox {
         self.subscribe_in("$G", subject, None)
     }
 
-    pub fn subscribe_in(&mut self, account: &str, subject: &str, queue: Option<&str>) -> Inbox {
+    pub(crate) fn subscribe_in(
+        &mut self,
+        account: &str,
+        subject: &str,
+        queue: Option<&str>,
+    ) -> Inbox {
         let inbox = self.router.arrived.len();
         self.router.arrived.push(VecDeque::new());
         self.router.subscriptions.push(Subscription {
@@ -441,39 +446,39 @@ impl TestServer {
         Inbox(inbox)
     }
 
-    pub fn unsubscribe(&mut self, inbox: Inbox) {
+    pub(crate) fn unsubscribe(&mut self, inbox: Inbox) {
         self.router.subscriptions.retain(|s| s.to != To::Client(inbox.0));
         self.run();
     }
 
     /// How many messages wait in an inbox.
-    pub fn waiting(&self, inbox: Inbox) -> usize {
+    pub(crate) fn waiting(&self, inbox: Inbox) -> usize {
         self.router.arrived[inbox.0].len()
     }
 
     /// Takes what waits in an inbox.
-    pub fn take(&mut self, inbox: Inbox) -> Vec<Message> {
+    pub(crate) fn take(&mut self, inbox: Inbox) -> Vec<Message> {
         self.router.arrived[inbox.0].drain(..).collect()
     }
 
     /// Takes the next message.
-    pub fn next(&mut self, inbox: Inbox) -> Message {
+    pub(crate) fn next(&mut self, inbox: Inbox) -> Message {
         self.router.arrived[inbox.0].pop_front().expect("a message")
     }
 
-    pub fn send_in(&mut self, account: &str, message: Message) {
+    pub(crate) fn send_in(&mut self, account: &str, message: Message) {
         self.router.queue.push_back((account.to_owned(), message.subject.clone(), message));
         self.run();
     }
 
     /// Publishes without a reply subject.
-    pub fn send(&mut self, subject: &str, body: &str) {
+    pub(crate) fn send(&mut self, subject: &str, body: &str) {
         let message = Message { subject: subject.into(), body: body.into(), ..Message::default() };
         self.send_in("$G", message);
     }
 
     /// All answers to a request.
-    pub fn replies_in(
+    pub(crate) fn replies_in(
         &mut self,
         account: &str,
         subject: &str,
@@ -490,92 +495,102 @@ impl TestServer {
         self.take(inbox)
     }
 
-    pub fn responses(&mut self, subject: &str, body: &str) -> Vec<Message> {
+    pub(crate) fn responses(&mut self, subject: &str, body: &str) -> Vec<Message> {
         self.replies_in("$G", subject, &[], body)
     }
 
-    pub fn request_with(&mut self, subject: &str, fields: &[(&str, &str)], body: &str) -> Message {
+    pub(crate) fn request_with(
+        &mut self,
+        subject: &str,
+        fields: &[(&str, &str)],
+        body: &str,
+    ) -> Message {
         let mut responses = self.replies_in("$G", subject, fields, body);
         assert_eq!(responses.len(), 1, "{subject}: {responses:?}");
         responses.remove(0)
     }
 
-    pub fn request(&mut self, subject: &str, body: &str) -> Message {
+    pub(crate) fn request(&mut self, subject: &str, body: &str) -> Message {
         self.request_with(subject, &[], body)
     }
 
     /// Publishes; the acknowledgement.
-    pub fn publish_with(&mut self, subject: &str, fields: &[(&str, &str)], body: &str) -> Value {
+    pub(crate) fn publish_with(
+        &mut self,
+        subject: &str,
+        fields: &[(&str, &str)],
+        body: &str,
+    ) -> Value {
         let response = self.request_with(subject, fields, body).body;
         serde_json::from_str(&response).unwrap_or_else(|e| panic!("{e}: {response}"))
     }
 
     /// Publishes a message that must be stored; its sequence.
-    pub fn publish(&mut self, subject: &str, body: &str) -> u64 {
+    pub(crate) fn publish(&mut self, subject: &str, body: &str) -> u64 {
         let ack = self.publish_with(subject, &[], body);
         assert!(ack["error"].is_null(), "{subject}: {ack}");
         ack["seq"].as_u64().expect("a sequence")
     }
 
     /// Publishes as often.
-    pub fn publish_many(&mut self, subject: &str, count: u64) {
+    pub(crate) fn publish_many(&mut self, subject: &str, count: u64) {
         for n in 1..=count {
             self.publish(subject, &n.to_string());
         }
     }
 
     /// The text of the error a publish is answered with.
-    pub fn refusal(&mut self, subject: &str, body: &str) -> String {
+    pub(crate) fn refusal(&mut self, subject: &str, body: &str) -> String {
         let ack = self.publish_with(subject, &[], body);
         ack["error"]["description"].as_str().unwrap_or_else(|| panic!("{ack}")).to_owned()
     }
 
-    pub fn ack(&mut self, message: &Message) {
+    pub(crate) fn ack(&mut self, message: &Message) {
         self.reply(message, "");
     }
 
-    pub fn reply(&mut self, message: &Message, body: &str) {
+    pub(crate) fn reply(&mut self, message: &Message, body: &str) {
         assert_ne!(message.reply, "", "there is where to acknowledge");
         self.send(&message.reply.clone(), body);
     }
 
-    pub fn api_in(&mut self, account: &str, call: &str, body: impl ToString) -> Value {
+    pub(crate) fn api_in(&mut self, account: &str, call: &str, body: impl ToString) -> Value {
         let subject = format!("$JS.API.{call}");
         let mut responses = self.replies_in(account, &subject, &[], &body.to_string());
         assert_eq!(responses.len(), 1, "{subject}: {responses:?}");
         serde_json::from_str(&responses.remove(0).body).expect("JSON")
     }
 
-    pub fn api(&mut self, call: &str, body: impl ToString) -> Value {
+    pub(crate) fn api(&mut self, call: &str, body: impl ToString) -> Value {
         self.api_in("$G", call, body)
     }
 
     /// What the API answers to the creation of a stream.
-    pub fn create(&mut self, config: Value) -> Value {
+    pub(crate) fn create(&mut self, config: Value) -> Value {
         let name = config["name"].as_str().expect("a name").to_owned();
         self.api(&format!("STREAM.CREATE.{name}"), config)
     }
 
     /// Creates a stream, which must succeed.
-    pub fn stream(&mut self, config: Value) -> Value {
+    pub(crate) fn stream(&mut self, config: Value) -> Value {
         let created = self.create(config);
         assert!(created["error"].is_null(), "{created}");
         created
     }
 
     /// What the API answers to an update.
-    pub fn update(&mut self, config: Value) -> Value {
+    pub(crate) fn update(&mut self, config: Value) -> Value {
         let name = config["name"].as_str().expect("a name").to_owned();
         self.api(&format!("STREAM.UPDATE.{name}"), config)
     }
 
     /// Updates a stream with these fields besides those it has, which must succeed.
-    pub fn change(&mut self, stream: &str, fields: &Value) {
+    pub(crate) fn change(&mut self, stream: &str, fields: &Value) {
         let updated = self.try_change(stream, fields);
         assert!(updated["error"].is_null(), "{updated}");
     }
 
-    pub fn try_change(&mut self, stream: &str, fields: &Value) -> Value {
+    pub(crate) fn try_change(&mut self, stream: &str, fields: &Value) -> Value {
         let mut config = self.info(stream)["config"].clone();
         for (name, value) in fields.as_object().expect("fields") {
             config[name] = value.clone();
@@ -584,7 +599,7 @@ impl TestServer {
     }
 
     /// What the API answers to the creation of a consumer.
-    pub fn create_consumer(&mut self, stream: &str, config: Value) -> Value {
+    pub(crate) fn create_consumer(&mut self, stream: &str, config: Value) -> Value {
         let name = [&config["name"], &config["durable_name"]].into_iter().find_map(Value::as_str);
         let call = match name {
             Some(name) => format!("CONSUMER.CREATE.{stream}.{name}"),
@@ -594,56 +609,61 @@ impl TestServer {
     }
 
     /// Creates a consumer, which must succeed; its name.
-    pub fn consumer(&mut self, stream: &str, config: Value) -> String {
+    pub(crate) fn consumer(&mut self, stream: &str, config: Value) -> String {
         let created = self.create_consumer(stream, config);
         assert!(created["error"].is_null(), "{created}");
         created["name"].as_str().expect("a name").to_owned()
     }
 
-    pub fn delete_consumer(&mut self, stream: &str, name: &str) {
+    pub(crate) fn delete_consumer(&mut self, stream: &str, name: &str) {
         let deleted = self.api(&format!("CONSUMER.DELETE.{stream}.{name}"), "");
         assert_eq!(deleted["success"], true, "{deleted}");
     }
 
-    pub fn consumer_info(&mut self, stream: &str, name: &str) -> Value {
+    pub(crate) fn consumer_info(&mut self, stream: &str, name: &str) -> Value {
         let info = self.api(&format!("CONSUMER.INFO.{stream}.{name}"), "");
         assert!(info["error"].is_null(), "{info}");
         info
     }
 
-    pub fn info(&mut self, stream: &str) -> Value {
+    pub(crate) fn info(&mut self, stream: &str) -> Value {
         let info = self.api(&format!("STREAM.INFO.{stream}"), "");
         assert!(info["error"].is_null(), "{info}");
         info
     }
 
-    pub fn state(&mut self, stream: &str) -> Value {
+    pub(crate) fn state(&mut self, stream: &str) -> Value {
         self.info(stream)["state"].clone()
     }
 
-    pub fn messages(&mut self, stream: &str) -> u64 {
+    pub(crate) fn messages(&mut self, stream: &str) -> u64 {
         self.state(stream)["messages"].as_u64().expect("a number")
     }
 
-    pub fn purge(&mut self, stream: &str, body: impl ToString) -> u64 {
+    pub(crate) fn purge(&mut self, stream: &str, body: impl ToString) -> u64 {
         let purged = self.api(&format!("STREAM.PURGE.{stream}"), body);
         assert_eq!(purged["success"], true, "{purged}");
         purged["purged"].as_u64().expect("a number")
     }
 
-    pub fn delete_message(&mut self, stream: &str, sequence: u64) {
+    pub(crate) fn delete_message(&mut self, stream: &str, sequence: u64) {
         let body = serde_json::json!({"seq": sequence, "no_erase": true});
         let deleted = self.api(&format!("STREAM.MSG.DELETE.{stream}"), body);
         assert_eq!(deleted["success"], true, "{deleted}");
     }
 
     /// What a pull request is answered with at once.
-    pub fn pull(&mut self, stream: &str, consumer: &str, body: impl ToString) -> Vec<Message> {
+    pub(crate) fn pull(
+        &mut self,
+        stream: &str,
+        consumer: &str,
+        body: impl ToString,
+    ) -> Vec<Message> {
         self.responses(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"), &body.to_string())
     }
 
     /// Pulls one message, which must be there.
-    pub fn pull_one(&mut self, stream: &str, consumer: &str) -> Message {
+    pub(crate) fn pull_one(&mut self, stream: &str, consumer: &str) -> Message {
         let mut got = self.pull(stream, consumer, "");
         assert_eq!(got.len(), 1, "{got:?}");
         let message = got.remove(0);
@@ -652,7 +672,7 @@ impl TestServer {
     }
 
     /// A pull request whose replies go to a subject that somebody listens on.
-    pub fn ask(&mut self, stream: &str, consumer: &str, reply: &str, body: impl ToString) {
+    pub(crate) fn ask(&mut self, stream: &str, consumer: &str, reply: &str, body: impl ToString) {
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}");
         let (reply, body) = (reply.to_owned(), body.to_string());
         self.send_in("$G", Message { subject, reply, header: String::new(), body });
@@ -665,7 +685,7 @@ fn engine(settings: &Settings, disk: &Arc<SimDisk>) -> Shard {
 }
 
 /// Runs a test with streams in memory and with streams in files.
-pub(super) fn both(test: impl Fn(&mut TestServer, &str)) {
+pub(crate) fn both(test: impl Fn(&mut TestServer, &str)) {
     for storage in ["memory", "file"] {
         test(&mut TestServer::new(), storage);
     }

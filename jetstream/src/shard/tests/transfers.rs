@@ -2,8 +2,6 @@
 
 use super::*;
 use crate::api::level::SERVER_VERSION;
-use crate::store::file::archive::{ArchiveWriter, Entry};
-use crate::store::file::compression::StreamEncoder;
 use crate::store::file::encryption::Cipher;
 
 const BACKUP: &str = "backup";
@@ -16,14 +14,14 @@ struct Arrived {
 }
 
 impl Arrived {
-    fn archive(&self) -> Vec<u8> {
+    pub(crate) fn archive(&self) -> Vec<u8> {
         self.chunks.iter().flat_map(|(_, chunk)| chunk.iter().copied()).collect()
     }
 }
 
 impl Bench {
     /// A server that takes backups as servers before 2.15 did.
-    fn with_archives(disk: SharedDisk) -> Bench {
+    pub(crate) fn with_archives(disk: SharedDisk) -> Bench {
         let settings = Settings { tar_backups: true, ..settings() };
         Bench::with(disk, settings, &[("$G", tiers(AccountLimits::UNLIMITED))])
     }
@@ -42,12 +40,12 @@ impl Bench {
     }
 
     /// Takes a snapshot and acknowledges chunks until its end.
-    pub(super) fn snapshot(&mut self, stream: &str, rest: &str) -> (Value, Vec<u8>) {
+    pub(crate) fn snapshot(&mut self, stream: &str, rest: &str) -> (Value, Vec<u8>) {
         let response = self.start_snapshot(stream, rest);
         (response, self.rest_of_snapshot())
     }
 
-    pub(super) fn start_snapshot(&mut self, stream: &str, rest: &str) -> Value {
+    pub(crate) fn start_snapshot(&mut self, stream: &str, rest: &str) -> Value {
         self.world.sent.clear();
         self.world.listeners.push(BACKUP.to_owned());
         let body = format!(r#"{{"deliver_subject":"{BACKUP}"{rest}}}"#);
@@ -56,7 +54,7 @@ impl Bench {
         response
     }
 
-    pub(super) fn rest_of_snapshot(&mut self) -> Vec<u8> {
+    pub(crate) fn rest_of_snapshot(&mut self) -> Vec<u8> {
         let mut acked = 0;
         loop {
             let arrived = self.arrived();
@@ -74,13 +72,13 @@ impl Bench {
         }
     }
 
-    pub(super) fn start_restore(&mut self, stream: &str, body: &str) -> String {
+    pub(crate) fn start_restore(&mut self, stream: &str, body: &str) -> String {
         let response = self.api(&format!("STREAM.RESTORE.{stream}"), body);
         assert_eq!(code(&response), 0, "{response}");
         response["deliver_subject"].as_str().expect("a subject").to_owned()
     }
 
-    pub(super) fn chunk(&mut self, to: &str, chunk: &[u8]) -> String {
+    pub(crate) fn chunk(&mut self, to: &str, chunk: &[u8]) -> String {
         self.inboxes += 1;
         let inbox = format!("_INBOX.{}", self.inboxes);
         self.publish_in("$G", to, &inbox, "", chunk);
@@ -91,7 +89,7 @@ impl Bench {
     }
 
     /// Restores an archive; the last reply.
-    pub(super) fn restore(&mut self, stream: &str, body: &str, archive: &[u8]) -> Value {
+    pub(crate) fn restore(&mut self, stream: &str, body: &str, archive: &[u8]) -> Value {
         let to = self.start_restore(stream, body);
         for chunk in archive.chunks(700) {
             assert_eq!(self.chunk(&to, chunk), "", "the last answer tells");
@@ -100,7 +98,7 @@ impl Bench {
     }
 
     /// A stream with messages, a gap, and a consumer that acknowledged some.
-    fn with_data(&mut self) {
+    pub(crate) fn with_data(&mut self) {
         self.create("S", r#","subjects":["s.*"],"max_msgs_per_subject":500"#);
         self.consumer("S", "c", "");
         for n in 0..200 {
@@ -114,7 +112,7 @@ impl Bench {
     }
 }
 
-pub(super) fn leftovers(disk: &SimDisk) -> usize {
+pub(crate) fn leftovers(disk: &SimDisk) -> usize {
     disk.list(std::path::Path::new("/js/$G/__snapshots__")).map_or(0, |found| found.len())
 }
 
@@ -319,179 +317,6 @@ fn snapshot_requests_are_checked() {
     assert_eq!(response["error"]["description"], "snapshot failed: no impl");
 }
 
-#[test]
-fn restore_requests_are_checked() {
-    let mut bench = Bench::new();
-    bench.create("S", "");
-    for (stream, body, expected) in [
-        ("R", "", 10003),
-        ("R", "{", 10025),
-        ("R", r#"{"config":{"name":"X"}}"#, 10056),
-        ("R/x", r#"{"config":{"name":"R/x"}}"#, 10128),
-        ("R", r#"{"config":{"name":"R","max_age":-1}}"#, 10052),
-        ("R", r#"{"config":{"name":"R","num_replicas":6}}"#, 10052),
-        ("S", r#"{"config":{"name":"S"}}"#, 10130),
-        ("R", r#"{"config":{"name":"R"},"state":{"messages":-1}}"#, 10025),
-        ("R", r#"{"config":{"name":"R"},"state":{"subjects":{"a":"b"}}}"#, 10025),
-    ] {
-        let response = bench.api(&format!("STREAM.RESTORE.{stream}"), body);
-        assert_eq!(code(&response), expected, "{stream} {body}: {response}");
-        assert_eq!(response["deliver_subject"], "");
-    }
-    let state =
-        r#"{"messages":1,"first_ts":"2024-01-01T00:00:00Z","subjects":{"a":1},"lost":null}"#;
-    bench.start_restore("R", &format!(r#"{{"config":{{}},"state":{state}}}"#));
-}
-
-#[test]
-fn interrupted_restores_leave_nothing() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::on(disk.clone());
-    bench.with_data();
-    let (_, archive) = bench.snapshot("S", "");
-    bench.api("STREAM.DELETE.S", "");
-    let config = r#"{"config":{"name":"S"}}"#;
-    // No more chunks come, after so many that some of it is unpacked.
-    bench.create("L", "");
-    let mut random = 1u64;
-    for _ in 0..300 {
-        let mut body = String::new();
-        while body.len() < 8_000 {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            body.push_str(&format!("{:x}", random >> 16));
-        }
-        bench.request("L", &body);
-    }
-    let (_, large) = bench.snapshot("L", "");
-    bench.api("STREAM.DELETE.L", "");
-    let to = bench.start_restore("L", r#"{"config":{"name":"L"}}"#);
-    assert_eq!(bench.chunk(&to, &large[..large.len() - 1]), "");
-    assert_eq!(leftovers(&disk), 1);
-    assert!(bench.engine.check_health("", "", "").is_ok(), "it is no stream yet");
-    bench.after(6);
-    assert_eq!(leftovers(&disk), 0);
-    let log = "restore for stream '$G > L' is stalled";
-    assert!(bench.world.log.iter().any(|line| line == log));
-    // A chunk without a reply subject.
-    let to = bench.start_restore("S", config);
-    bench.chunk(&to, &archive[..2000]);
-    bench.publish_in("$G", &to, "", "", &archive[2000..]);
-    assert_eq!(leftovers(&disk), 0);
-    // It ends too early.
-    let to = bench.start_restore("S", config);
-    bench.chunk(&to, &archive[..2000]);
-    let response = bench.chunk(&to, b"");
-    assert!(response.contains("\"err_code\":10062"), "{response}");
-    // It is damaged.
-    let mut damaged = archive.clone();
-    damaged[30] ^= 0x55;
-    let response = bench.restore("S", config, &damaged);
-    assert_eq!(code(&response), 10062, "{response}");
-    assert_eq!(leftovers(&disk), 0);
-    // The server stops.
-    let to = bench.start_restore("L", r#"{"config":{"name":"L"}}"#);
-    bench.chunk(&to, &large[..large.len() - 1]);
-    assert_eq!(leftovers(&disk), 1);
-    drop(bench);
-    let mut bench = Bench::on(disk.clone());
-    assert_eq!(leftovers(&disk), 0);
-    assert_eq!(bench.api("STREAM.NAMES", "")["total"], 0);
-    assert_eq!(code(&bench.restore("S", config, &archive)), 0);
-}
-
-#[test]
-fn restored_streams_keep_to_the_limits_of_their_account() {
-    let limits = AccountLimits { max_storage: 3000, max_streams: 1, ..AccountLimits::UNLIMITED };
-    let mut source = Bench::new();
-    source.with_data();
-    let (_, archive) = source.snapshot("S", "");
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::with(disk.clone(), settings(), &[("$G", tiers(limits))]);
-    let response = bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive);
-    assert_eq!(code(&response), 10047, "{response}");
-    assert_eq!(leftovers(&disk), 0);
-    let response = bench.api("STREAM.RESTORE.S", r#"{"config":{"name":"S","max_bytes":4000}}"#);
-    assert_eq!(code(&response), 10047);
-    bench.create("T", "");
-    assert_eq!(code(&bench.api("STREAM.RESTORE.S", r#"{"config":{"name":"S"}}"#)), 10027);
-}
-
-#[test]
-fn a_stream_made_meanwhile_keeps_its_place() {
-    let mut bench = Bench::new();
-    bench.with_data();
-    let (_, archive) = bench.snapshot("S", "");
-    bench.api("STREAM.DELETE.S", "");
-    let to = bench.start_restore("S", r#"{"config":{"name":"S","subjects":["s.*"]}}"#);
-    bench.chunk(&to, &archive);
-    bench.create("S", "");
-    let response: Value = serde_json::from_str(&bench.chunk(&to, b"")).expect("JSON");
-    assert_eq!(code(&response), 10130);
-    assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], 0);
-    bench.api("STREAM.DELETE.S", "");
-    let to = bench.start_restore("S", r#"{"config":{"name":"S","subjects":["s.*"]}}"#);
-    bench.chunk(&to, &archive);
-    bench.create("T", r#","subjects":["s.1"]"#);
-    let response: Value = serde_json::from_str(&bench.chunk(&to, b"")).expect("JSON");
-    assert_eq!(code(&response), 10065);
-    assert_eq!(bench.api("STREAM.NAMES", "")["streams"], serde_json::json!(["T"]));
-}
-
-#[test]
-fn transfers_are_told_to_who_listens() {
-    let mut bench = Bench::new();
-    bench.with_data();
-    bench.world.listeners.push("$JS.EVENT.ADVISORY.STREAM.>".to_owned());
-    let (_, archive) = bench.snapshot("S", "");
-    bench.api("STREAM.DELETE.S", "");
-    bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive);
-    let told = |kind: &str| -> Value {
-        let subject = format!("$JS.EVENT.ADVISORY.STREAM.{}.S", kind.to_uppercase());
-        let found = bench.world.sent.iter().find(|(to, ..)| *to == subject).expect("an advisory");
-        let json: Value = serde_json::from_slice(&found.3).expect("JSON");
-        assert_eq!(json["type"], format!("io.nats.jetstream.advisory.v1.{kind}"));
-        assert_eq!(json["stream"], "S");
-        json
-    };
-    assert_eq!(told("snapshot_create")["state"]["messages"], 199);
-    assert!(told("snapshot_complete")["start"].is_string());
-    assert!(told("restore_create").get("bytes").is_none());
-    let complete = told("restore_complete");
-    assert_eq!(complete["bytes"], archive.len());
-    assert!(complete["end"].is_string());
-}
-
-#[test]
-fn archives_that_lead_out_of_their_directory_are_refused() {
-    let disk = Arc::new(SimDisk::new(1));
-    for name in ["../fail1.txt", "/fail2.txt", "msgs/../../fail3.txt"] {
-        let mut bench = Bench::on(disk.clone());
-        let (mut tar, mut archive) = (Vec::new(), Vec::new());
-        let mut writer = ArchiveWriter::new(bench.now);
-        writer.entry(&Entry { name, content: b"x" }, &mut tar);
-        writer.finish(&mut tar);
-        let mut encoder = StreamEncoder::default();
-        encoder.write(&tar, &mut archive);
-        encoder.finish(&mut archive);
-        let response = bench.restore("S", r#"{"config":{"name":"S"}}"#, &archive);
-        let text = "restore failed: unexpected content (account=$G)";
-        assert_eq!(response["error"]["description"], text, "{name}");
-        assert_eq!(bench.api("STREAM.NAMES", "")["total"], 0);
-        assert!(!disk.exists(std::path::Path::new("/js/$G")), "{name}");
-    }
-}
-
-#[test]
-fn old_archives_are_of_one_stream() {
-    let disk = Arc::new(SimDisk::new(1));
-    let mut bench = Bench::with_archives(disk.clone());
-    bench.with_data();
-    let (_, archive) = bench.snapshot("S", "");
-    let response = bench.restore("T", r#"{"config":{"name":"T"}}"#, &archive);
-    assert_eq!(response["error"]["description"], "restore failed: stream names do not match");
-    assert_eq!(leftovers(&disk), 0);
-}
-
 /// Reading and compressing a block held up every other stream.
 #[test]
 fn others_are_served_while_a_snapshot_is_read() {
@@ -514,52 +339,4 @@ fn others_are_served_while_a_snapshot_is_read() {
     job.run();
     bench.engine.finish(&job, bench.now, &mut bench.world);
     assert_ne!(bench.arrived().chunks.len(), 0);
-}
-
-/// The name in an archived consumer's metadata became its directory, which went when it expired.
-#[test]
-fn consumers_of_a_file_archive_are_validated() {
-    let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
-    bench.create("OTHER", "");
-    let created = r#""Created":"2020-01-01T00:00:00Z""#;
-    let oversized = format!(r#""Name":"c"{}"#, " ".repeat(8 << 20));
-    for (fields, error) in [
-        (r#""Name":"../../OTHER""#, "Invalid consumer name"),
-        (r#""Name":"/js""#, "Invalid consumer name"),
-        (r#""Name":"..""#, "Invalid consumer name"),
-        (r#""Name":"d""#, "names do not match"),
-        (r#""Name":"c","name":"../d""#, "names do not match"),
-        (r#""Name":"c","durable_name":"../d""#, "durable name"),
-        (r#""Name":"c","deliver_subject":"a.>""#, "wildcards"),
-        (oversized.as_str(), "unexpected content"),
-        (r#""Name":"c""#, "null"),
-    ] {
-        let meta = format!("{{{created},{fields}}}");
-        let files = [("obs/c/meta.inf", meta.as_str()), ("obs/c/meta.sum", "")];
-        let response = restore_files(&mut bench, &files);
-        assert!(response["error"].to_string().contains(error), "{fields:.50}: {response}");
-    }
-}
-
-#[test]
-fn a_file_archive_cannot_plant_files_that_the_server_trusts() {
-    let mut bench = Bench::on(Arc::new(SimDisk::new(1)));
-    for name in ["last-log", "obs/c/last-log", "meta.inf.tmp", "meta.key", "batches/b/meta.inf"] {
-        let response = restore_files(&mut bench, &[(name, "_meta_")]);
-        assert!(response.to_string().contains("unexpected content"), "{name}: {response}");
-    }
-}
-
-/// Restores the stream `S` from an archive of its metadata and these files.
-fn restore_files(bench: &mut Bench, files: &[(&str, &str)]) -> Value {
-    let meta = ("meta.inf", r#"{"Created":"2020-01-01T00:00:00Z","name":"S"}"#);
-    let (mut writer, mut tar) = (ArchiveWriter::new(Timestamp::from_seconds(1)), Vec::new());
-    for (name, content) in [meta].iter().chain(files) {
-        writer.entry(&Entry { name, content: content.as_bytes() }, &mut tar);
-    }
-    writer.finish(&mut tar);
-    let (mut encoder, mut archive) = (StreamEncoder::default(), Vec::new());
-    encoder.write(&tar, &mut archive);
-    encoder.finish(&mut archive);
-    bench.restore("S", r#"{"config":{"name":"S"},"state":{}}"#, &archive)
 }

@@ -14,16 +14,16 @@ use crate::store::file::compression::StreamEncoder;
 use crate::util::work_counter;
 
 /// Steps that a call of the engine may take for a megabyte: some ten milliseconds.
-const MAX_STEPS: u64 = 2_500_000;
+pub(crate) const MAX_STEPS: u64 = 2_500_000;
 const LENGTH: usize = 200_000;
 
 impl Bench {
     /// Serves a message to its end; the steps of the longest call of the engine.
-    pub(super) fn longest_turn(&mut self, subject: &str, header: &str, body: &str) -> u64 {
+    pub(crate) fn longest_turn(&mut self, subject: &str, header: &str, body: &str) -> u64 {
         self.longest_turn_in("$G", subject, header, body)
     }
 
-    pub(super) fn longest_turn_in(
+    pub(crate) fn longest_turn_in(
         &mut self,
         account: &str,
         subject: &str,
@@ -114,7 +114,7 @@ fn subjects() -> Vec<String> {
     ]
 }
 
-fn sized(bench: &mut Bench, name: &str, rest: &str, messages: usize, subjects: usize) {
+pub(crate) fn sized(bench: &mut Bench, name: &str, rest: &str, messages: usize, subjects: usize) {
     bench.create(name, &format!(r#","subjects":["{name}.>"],"allow_direct":true{rest}"#));
     for number in 0..messages {
         bench.publish_in("$G", &format!("{name}.{}", number % subjects), "", "", "x");
@@ -546,31 +546,6 @@ fn consumers_are_counted_beside_the_engine() {
             let info = bench.api(&format!("CONSUMER.INFO.s.{name}"), "");
             assert_eq!(info["num_pending"], pending, "{name} after {call}");
         }
-    }
-}
-
-/// Thousands of messages may expire at once, and each consumer is told of each of them.
-#[test]
-fn consumers_are_told_of_expired_messages_in_short_turns() {
-    const MAX_STEPS: u64 = 20_000;
-    for (storage, rest) in [
-        ("file", ""),
-        ("memory", ""),
-        ("memory", r#","allow_msg_ttl":true,"subject_delete_marker_ttl":1000000000000"#),
-    ] {
-        let mut bench = Bench::new();
-        bench.create("o", r#","storage":"memory""#);
-        let rest = format!(r#","storage":"{storage}","max_age":1000000000000{rest}"#);
-        sized(&mut bench, "s", &rest, 3_000, 1_000);
-        for number in 0..100 {
-            bench.consumer("s", &format!("c{number}"), r#","filter_subject":"s.*""#);
-        }
-        bench.now = Timestamp::from_nanos(bench.now.nanos() + 1_001_000_000_000);
-        let longest = bench.longest_turn("o", "", "x");
-        assert!(longest <= MAX_STEPS, "{storage}: {longest} steps in one turn");
-        let left = if rest.contains("marker") { 1_000 } else { 0 };
-        assert_eq!(bench.api("STREAM.INFO.s", "")["state"]["messages"], left, "{rest}");
-        assert_eq!(bench.api("CONSUMER.INFO.s.c7", "")["num_pending"], left, "{rest}");
     }
 }
 

@@ -82,7 +82,7 @@ impl FileStore {
             // The message is stored regardless. A later call reports the write error, at the latest the sync.
             let _ = self.flush_last();
         }
-        self.dirty = true;
+        self.index.mark_stale();
         Ok(Stored {
             sequence: StreamSequence::new(seq),
             timestamp: Timestamp::from_nanos(timestamp),
@@ -205,7 +205,7 @@ impl FileStore {
             let seq = last + 1;
             self.totals.first = Mark { seq, timestamp: Timestamp::ZERO.nanos() };
         }
-        self.dirty = true;
+        self.index.mark_stale();
     }
 
     /// Writes a tombstone for a sequence to the last block.
@@ -227,12 +227,12 @@ impl FileStore {
     /// Whether a record is identical to the one that marks the end of the last block in an index file. Only
     /// tombstones can be written twice.
     fn repeats_indexed_tail(&self, record: &NewRecord<'_>) -> bool {
-        if self.indexed_tails.is_empty() {
+        if self.index.tails().is_empty() {
             return false;
         }
         let Some(block) = self.blocks.back() else { return false };
         let encoded = record.encode(&mut Vec::new(), &block.hash);
-        encoded.is_some_and(|checksum| self.indexed_tails.contains(&checksum))
+        encoded.is_some_and(|checksum| self.index.tails().contains(&checksum))
     }
 
     /// Encodes a record into the last block, rolling it when it is full.
@@ -419,14 +419,13 @@ impl FileStore {
 
     /// Removes the index file, which is about to become stale.
     pub(super) fn drop_index_file(&mut self) -> StoreResult<()> {
-        if self.index_on_disk {
+        if self.index.is_on_disk() {
             let path = self.paths.index_db();
             if let Err(error) = remove_file_if_exists(self.disk.as_ref(), &path) {
                 return Err(self.fail(disk_error("remove", &path, &error)));
             }
-            self.index_on_disk = false;
+            self.index.removed();
             self.names = Names::Changed;
-            self.dirty = true;
         }
         Ok(())
     }

@@ -70,7 +70,7 @@ impl SpareTails {
         }
     }
 
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.0 = Vec::new();
     }
 }
@@ -85,7 +85,7 @@ pub(super) enum PriorTombstones {
 }
 
 impl PriorTombstones {
-    pub fn add(&mut self, seq: u64) {
+    pub(super) fn add(&mut self, seq: u64) {
         *self = match *self {
             PriorTombstones::None => PriorTombstones::Within(seq, seq),
             PriorTombstones::Within(low, high) => {
@@ -95,7 +95,7 @@ impl PriorTombstones {
         };
     }
 
-    pub fn may_hit(self, first: u64, last: u64) -> bool {
+    pub(super) fn may_hit(self, first: u64, last: u64) -> bool {
         match self {
             PriorTombstones::None => false,
             PriorTombstones::Within(low, high) => low <= last && high >= first,
@@ -169,11 +169,11 @@ const MAX_COUNTED: usize = 256;
 
 impl Block {
     /// Whether the file has bytes that are not durable.
-    pub fn is_unsynced(&self) -> bool {
+    pub(super) fn is_unsynced(&self) -> bool {
         self.unsynced_from.is_some()
     }
 
-    pub fn new(index: u32, hash: NamedHash, key: Option<AssetKey>, last: Mark) -> Block {
+    pub(super) fn new(index: u32, hash: NamedHash, key: Option<AssetKey>, last: Mark) -> Block {
         Block {
             index,
             hash,
@@ -207,11 +207,11 @@ impl Block {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.messages == 0
     }
 
-    pub fn is_live(&self, seq: u64) -> bool {
+    pub(super) fn is_live(&self, seq: u64) -> bool {
         seq >= self.first.seq
             && seq <= self.last.seq
             && self.messages > 0
@@ -219,7 +219,7 @@ impl Block {
     }
 
     /// The first live sequence at or after `seq`.
-    pub fn next_live(&self, seq: u64) -> Option<u64> {
+    pub(super) fn next_live(&self, seq: u64) -> Option<u64> {
         if self.is_empty() {
             return None;
         }
@@ -227,7 +227,7 @@ impl Block {
     }
 
     /// The last live sequence at or before `seq`.
-    pub fn previous_live(&self, seq: u64) -> Option<u64> {
+    pub(super) fn previous_live(&self, seq: u64) -> Option<u64> {
         if self.is_empty() {
             return None;
         }
@@ -239,7 +239,7 @@ impl Block {
     }
 
     /// Live messages at or after `seq`.
-    pub fn live_from(&self, seq: u64) -> u64 {
+    pub(super) fn live_from(&self, seq: u64) -> u64 {
         if self.is_empty() || seq > self.last.seq {
             return 0;
         }
@@ -251,7 +251,7 @@ impl Block {
     }
 
     /// Bytes of the live records that are loaded, without an index.
-    pub fn live_bytes_loaded(&mut self) -> u64 {
+    pub(super) fn live_bytes_loaded(&mut self) -> u64 {
         let Some(mut loaded) = self.loaded.take() else { return 0 };
         let content = loaded.contiguous();
         self.loaded = Some(loaded);
@@ -271,7 +271,7 @@ impl Block {
     }
 
     /// How many of its messages match, if the subjects are known from before.
-    pub fn count_known(&self, filter: &SubjectFilter) -> Option<u64> {
+    pub(super) fn count_known(&self, filter: &SubjectFilter) -> Option<u64> {
         let subjects = self.counts()?.subjects.iter();
         Some(subjects.filter(|(subject, _)| filter.matches(subject)).map(|(_, count)| count).sum())
     }
@@ -282,7 +282,7 @@ impl Block {
     }
 
     /// Keeps the numbers of a loaded block's subjects, if they are few.
-    pub fn record_counts(&mut self) {
+    pub(super) fn record_counts(&mut self) {
         if self.counts().is_some() {
             return;
         }
@@ -298,7 +298,7 @@ impl Block {
     }
 
     /// Makes the block empty behind its last sequence.
-    pub fn set_empty(&mut self) {
+    pub(super) fn set_empty(&mut self) {
         self.messages = 0;
         self.bytes = 0;
         self.first = Mark { seq: self.last.seq + 1, timestamp: 0 };
@@ -306,22 +306,22 @@ impl Block {
     }
 
     /// Whether all bytes of the block are loaded.
-    pub fn is_loaded(&self) -> bool {
+    pub(super) fn is_loaded(&self) -> bool {
         self.loaded.as_ref().is_some_and(|loaded| loaded.start == 0)
     }
 
     /// Bytes that wait to be written.
-    pub fn pending(&self) -> u64 {
+    pub(super) fn pending(&self) -> u64 {
         self.raw_len - self.written
     }
 
     /// The bytes of a live record; its slot must be known live.
-    pub fn record_bytes(&self, seq: u64) -> Option<&[u8]> {
+    pub(super) fn record_bytes(&self, seq: u64) -> Option<&[u8]> {
         self.loaded.as_ref()?.record(seq)
     }
 
     /// The time of a live record.
-    pub fn timestamp(&self, seq: u64) -> Option<i64> {
+    pub(super) fn timestamp(&self, seq: u64) -> Option<i64> {
         Some(RawRecord::parse(self.record_bytes(seq)?).ok()?.timestamp)
     }
 
@@ -329,14 +329,14 @@ impl Block {
     ///
     /// # Errors
     /// The record is not loaded.
-    pub fn verified(&self, seq: u64) -> Result<RawRecord, RecordError> {
+    pub(super) fn verified(&self, seq: u64) -> Result<RawRecord, RecordError> {
         let loaded = self.loaded.as_ref().ok_or(RecordError::TooShort)?;
         RawRecord::parse(loaded.record(seq).ok_or(RecordError::TooShort)?)
     }
 
     /// Appends a record to the tail; the caller has seen to it that the block takes it. Returns
     /// its length, or `None` when the record is too large.
-    pub fn append(&mut self, record: &NewRecord<'_>, spare: &mut SpareTails) -> Option<u64> {
+    pub(super) fn append(&mut self, record: &NewRecord<'_>, spare: &mut SpareTails) -> Option<u64> {
         let len = record.encoded_len();
         let start = self.raw_len as usize;
         let loaded = self.loaded.get_or_insert_with(|| Loaded::partial(start, self.last.seq + 1));
@@ -360,14 +360,14 @@ impl Block {
     }
 
     /// Forgets the record of a sequence that is not live any more.
-    pub fn forget_slot(&mut self, seq: u64) {
+    pub(super) fn forget_slot(&mut self, seq: u64) {
         if let Some(loaded) = &mut self.loaded {
             loaded.clear_slot(seq);
         }
     }
 
     /// Frees the loaded bytes, except those not written yet.
-    pub fn unload(&mut self) {
+    pub(super) fn unload(&mut self) {
         if self.pending() == 0 {
             self.loaded = None;
         } else if let Some(loaded) = &mut self.loaded {
@@ -376,7 +376,7 @@ impl Block {
     }
 
     /// As [`Block::unload`]; memory that records were appended to is used again.
-    pub fn recycle(&mut self, spare: &mut SpareTails) {
+    pub(super) fn recycle(&mut self, spare: &mut SpareTails) {
         if self.pending() > 0 {
             self.unload();
         } else if let Some(Loaded { content: Content { segments, tail, .. }, .. }) =
@@ -388,7 +388,7 @@ impl Block {
     }
 
     /// Bytes of memory the loaded form takes.
-    pub fn loaded_bytes(&self) -> usize {
+    pub(super) fn loaded_bytes(&self) -> usize {
         self.loaded.as_ref().map_or(0, Loaded::memory)
     }
 }
@@ -508,7 +508,7 @@ impl Loaded {
     }
 
     /// Holds a block's content from its first byte on, without slots.
-    pub fn whole(content: Bytes) -> Loaded {
+    pub(super) fn whole(content: Bytes) -> Loaded {
         let len = content.len();
         let mut loaded = Loaded::partial(0, 0);
         if len > 0 {
@@ -519,7 +519,7 @@ impl Loaded {
     }
 
     /// Puts the missing beginning before what is held.
-    pub fn prepend(&mut self, content: Bytes) {
+    pub(super) fn prepend(&mut self, content: Bytes) {
         if !content.is_empty() {
             self.content.segments.insert(0, (0, content));
         }
@@ -552,7 +552,7 @@ impl Loaded {
     }
 
     /// Makes the tail a segment, which readers and the writer can share.
-    pub fn seal_tail(&mut self) {
+    pub(super) fn seal_tail(&mut self) {
         let content = &mut self.content;
         if content.tail.is_empty() {
             return;
@@ -564,7 +564,7 @@ impl Loaded {
     }
 
     /// The segments at or behind the file offset `from`; the tail must be sealed.
-    pub fn segments_from(&self, from: usize) -> impl Iterator<Item = (usize, &Bytes)> {
+    pub(super) fn segments_from(&self, from: usize) -> impl Iterator<Item = (usize, &Bytes)> {
         self.content
             .segments
             .iter()
@@ -589,7 +589,7 @@ impl Loaded {
     }
 
     /// All bytes in one piece.
-    pub fn contiguous(&mut self) -> Bytes {
+    pub(super) fn contiguous(&mut self) -> Bytes {
         self.seal_tail();
         match self.content.segments.as_slice() {
             [] => Bytes::new(),
@@ -640,7 +640,7 @@ impl Loaded {
         self.offsets[slot] = NO_RECORD;
     }
 
-    pub fn has_record(&self, seq: u64) -> bool {
+    pub(super) fn has_record(&self, seq: u64) -> bool {
         self.record_offset(seq).is_some()
     }
 
@@ -663,14 +663,14 @@ impl Loaded {
     }
 
     /// File offset of a live record.
-    pub fn record_offset(&self, seq: u64) -> Option<usize> {
+    pub(super) fn record_offset(&self, seq: u64) -> Option<usize> {
         let offset = *self.offsets.get(self.slot(seq)?)?;
         (offset != NO_RECORD).then_some(offset as usize)
     }
 
     /// A record of `len` bytes as a shared slice. Small records still in the tail are copied, so
     /// that reading right behind the writer does not cut the tail into pieces.
-    pub fn shared(&mut self, seq: u64, len: usize) -> Option<Bytes> {
+    pub(super) fn shared(&mut self, seq: u64, len: usize) -> Option<Bytes> {
         const COPY: usize = 4 << 10;
         let offset = self.record_offset(seq)?;
         if offset >= self.content.tail_start {
@@ -705,17 +705,17 @@ impl Loaded {
     }
 
     /// The number of records that the next use of the index must index first.
-    pub fn unindexed(&self) -> usize {
+    pub(super) fn unindexed(&self) -> usize {
         if self.subjects.is_some() { 0 } else { self.offsets.len() }
     }
 
     /// The number of different subjects.
-    pub fn count_subjects(&mut self) -> usize {
+    pub(super) fn count_subjects(&mut self) -> usize {
         self.index().0.len()
     }
 
     /// Calls `visit` with every subject and its number of live messages, in no order.
-    pub fn visit_subjects(&mut self, mut visit: impl FnMut(&[u8], u64)) {
+    pub(super) fn visit_subjects(&mut self, mut visit: impl FnMut(&[u8], u64)) {
         let (index, places) = self.index();
         for (subject, count) in index.subjects(&places) {
             visit(subject, count);
@@ -723,7 +723,7 @@ impl Loaded {
     }
 
     /// Calls `visit` with every subject and its last live sequence, in no order.
-    pub fn visit_lasts(&mut self, mut visit: impl FnMut(&[u8], u64)) {
+    pub(super) fn visit_lasts(&mut self, mut visit: impl FnMut(&[u8], u64)) {
         let base = self.base;
         let (index, places) = self.index();
         for (subject, last) in index.lasts(&places) {
@@ -732,14 +732,14 @@ impl Loaded {
     }
 
     /// The first live sequence of a subject at or after `from`.
-    pub fn first_of(&mut self, subject: &[u8], hash: SubjectHash, from: u64) -> Option<u64> {
+    pub(super) fn first_of(&mut self, subject: &[u8], hash: SubjectHash, from: u64) -> Option<u64> {
         let (base, from) = (self.base, self.slot_from(from));
         let (index, places) = self.index();
         Some(base + u64::from(index.first_from(subject, hash, from, &places)?))
     }
 
     /// The last live sequence of a subject at or before `to`.
-    pub fn last_of(&mut self, subject: &[u8], hash: SubjectHash, to: u64) -> Option<u64> {
+    pub(super) fn last_of(&mut self, subject: &[u8], hash: SubjectHash, to: u64) -> Option<u64> {
         let base = self.base;
         let to = u32::try_from(to.checked_sub(base)?).unwrap_or(NO_RECORD - 1);
         let (index, places) = self.index();
@@ -747,14 +747,14 @@ impl Loaded {
     }
 
     /// How many live messages of a subject there are at or after `from`.
-    pub fn count_of(&mut self, subject: &[u8], hash: SubjectHash, from: u64) -> u64 {
+    pub(super) fn count_of(&mut self, subject: &[u8], hash: SubjectHash, from: u64) -> u64 {
         let from = self.slot_from(from);
         let (index, places) = self.index();
         index.count_from(subject, hash, from, &places)
     }
 
     /// Calls `visit` with each live sequence from `from` on and its subject, ascending, until it returns false.
-    pub fn visit_from(&mut self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> bool) {
+    pub(super) fn visit_from(&mut self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> bool) {
         let mut subjects = Subjects::of(&self.content, &self.offsets);
         for slot in self.slot_from(from) as usize..self.offsets.len() {
             let Some(subject) = subjects.at(slot) else { continue };
@@ -768,7 +768,7 @@ impl Loaded {
 
     /// The first live sequence from `from` on whose subject matches, using sketches to skip records. Computes
     /// missing sketches on the way.
-    pub fn next_by_sketch(
+    pub(super) fn next_by_sketch(
         &mut self,
         from: u64,
         wanted: &Wanted,
@@ -806,17 +806,17 @@ impl Loaded {
     }
 
     /// Whether sketches are there, or so many records were looked at that they are worth keeping.
-    pub fn deserves_sketches(&self) -> bool {
+    pub(super) fn deserves_sketches(&self) -> bool {
         self.sketches.is_some() || self.looked_at > self.offsets.len() / 16
     }
 
     /// Whether so many records were looked at one by one that an index would have been cheaper.
-    pub fn deserves_index(&self) -> bool {
+    pub(super) fn deserves_index(&self) -> bool {
         self.subjects.is_some() || self.looked_at > 2 * self.offsets.len()
     }
 
     /// The subject of a live sequence.
-    pub fn subject_of(&self, seq: u64) -> Option<&[u8]> {
+    pub(super) fn subject_of(&self, seq: u64) -> Option<&[u8]> {
         self.content.subject_at(self.record_offset(seq)?)
     }
 }
@@ -832,7 +832,7 @@ pub(super) struct MissingRecords {
 impl Block {
     /// Locates and verifies the records of the live sequences in the loaded bytes. After a damaged record, searches
     /// for the next valid one.
-    pub fn index_loaded(&mut self) -> Option<MissingRecords> {
+    pub(super) fn index_loaded(&mut self) -> Option<MissingRecords> {
         let mut loaded = self.loaded.take()?;
         loaded.subjects = None;
         loaded.sketches = None;
@@ -843,7 +843,7 @@ impl Block {
     }
 
     /// Like [`Block::index_loaded`], for a block known to be damaged.
-    pub fn index_loaded_verifying(&mut self) -> Option<MissingRecords> {
+    pub(super) fn index_loaded_verifying(&mut self) -> Option<MissingRecords> {
         let mut loaded = self.loaded.take()?;
         loaded.subjects = None;
         loaded.sketches = None;

@@ -33,7 +33,7 @@ pub(super) struct Findings {
 
 impl Findings {
     /// Notes `bytes` of damage between two sequences that are there.
-    pub fn damage_between(&mut self, before: u64, after: u64, bytes: u64) {
+    pub(super) fn damage_between(&mut self, before: u64, after: u64, bytes: u64) {
         let count = after.saturating_sub(before).saturating_sub(1);
         // If more sequences are missing than records fit in the damaged bytes, the gap existed before.
         if count > 0 && count <= bytes / EMPTY_RECORD_LEN as u64 {
@@ -42,7 +42,7 @@ impl Findings {
     }
 
     /// Adds the findings of an undamaged block whose first sequence follows all earlier blocks.
-    pub fn append(&mut self, of_block: Findings, first: u64) {
+    pub(super) fn append(&mut self, of_block: Findings, first: u64) {
         if let Some((before, bytes)) = self.open_damage.take() {
             self.damage_between(before, first, bytes);
         }
@@ -82,7 +82,7 @@ pub(super) struct BlockScan<'a> {
 }
 
 impl<'a> BlockScan<'a> {
-    pub fn new(data: &'a [u8], index: u32, hash: NamedHash, before: Mark) -> BlockScan<'a> {
+    pub(super) fn new(data: &'a [u8], index: u32, hash: NamedHash, before: Mark) -> BlockScan<'a> {
         BlockScan {
             data,
             block: Block::new(index, hash, None, before),
@@ -99,7 +99,7 @@ impl<'a> BlockScan<'a> {
         }
     }
 
-    pub fn take(&mut self, item: ScanItem<'_>, findings: &mut Findings) {
+    pub(super) fn take(&mut self, item: ScanItem<'_>, findings: &mut Findings) {
         match item {
             ScanItem::Damage(range) => {
                 self.damage_here += range.len() as u64;
@@ -196,12 +196,12 @@ impl<'a> BlockScan<'a> {
     }
 
     /// Whether nothing but the end of the block is damaged.
-    pub fn is_sound_to_its_end(&self) -> bool {
+    pub(super) fn is_sound_to_its_end(&self) -> bool {
         self.damaged_bytes == self.data.len().saturating_sub(self.end) as u64
     }
 
     /// Whether the block ends in a torn record: the server stopped while writing it, so it was never acknowledged.
-    pub fn ends_in_a_part(&self) -> bool {
+    pub(super) fn ends_in_a_part(&self) -> bool {
         let rest = self.data.get(self.end..).unwrap_or_default();
         let is_cut =
             matches!(RawRecord::parse(rest), Err(RecordError::TooShort | RecordError::Overrun));
@@ -209,19 +209,19 @@ impl<'a> BlockScan<'a> {
     }
 
     /// Does not count the end of the block as damage.
-    pub fn pass_over_end(&mut self) {
+    pub(super) fn pass_over_end(&mut self) {
         self.damaged_bytes = 0;
         self.damage_here = 0;
     }
 
     /// So many bytes behind the last record could not be decompressed.
-    pub fn cut_off(&mut self, bytes: u64) {
+    pub(super) fn cut_off(&mut self, bytes: u64) {
         self.damage_here += bytes;
         self.damaged_bytes += bytes;
     }
 
     /// Finishes the scan. The next block determines which sequences damage at the end has cost.
-    pub fn finish(&mut self, findings: &mut Findings) {
+    pub(super) fn finish(&mut self, findings: &mut Findings) {
         if self.damage_here > 0 {
             let (before, bytes) = findings.open_damage.unwrap_or((self.previous, 0));
             findings.open_damage = Some((before, bytes + self.damage_here));

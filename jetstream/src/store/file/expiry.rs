@@ -44,11 +44,11 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    pub fn has_ttls(&self) -> bool {
+    pub(super) fn has_ttls(&self) -> bool {
         self.ttls.as_ref().is_some_and(|wheel| !wheel.is_empty())
     }
 
-    pub fn on_stored(
+    pub(super) fn on_stored(
         &mut self,
         seq: u64,
         timestamp: Timestamp,
@@ -73,7 +73,7 @@ impl Expiry {
         }
     }
 
-    pub fn on_removed(&mut self, seq: u64, timestamp: i64, ttl: MessageTtl) {
+    pub(super) fn on_removed(&mut self, seq: u64, timestamp: i64, ttl: MessageTtl) {
         if let Some(wheel) = &mut self.ttls
             && let Some(expiry) = ttl.expiry(Timestamp::from_nanos(timestamp))
         {
@@ -97,7 +97,7 @@ impl Expiry {
     }
 
     /// Everything is gone.
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         if let Some(wheel) = &mut self.ttls {
             wheel.clear();
         }
@@ -108,18 +108,18 @@ impl Expiry {
     }
 
     /// Everything above `seq` is gone. Entries of the wheel are found stale when they expire.
-    pub fn truncate(&mut self, _seq: u64) {
+    pub(super) fn truncate(&mut self, _seq: u64) {
         self.forget_proposals();
     }
 
     /// Forgets the schedule of a message that went with its block.
-    pub fn unschedule(&mut self, seq: u64) {
+    pub(super) fn unschedule(&mut self, seq: u64) {
         if let Some(schedules) = &mut self.schedules {
             schedules.remove(seq);
         }
     }
 
-    pub fn forget_proposals(&mut self) {
+    pub(super) fn forget_proposals(&mut self) {
         self.proposed.clear();
         self.proposed_of_subject.clear();
         if let Some(schedules) = &mut self.schedules {
@@ -127,14 +127,14 @@ impl Expiry {
         }
     }
 
-    pub fn deadline(&self) -> Option<i64> {
+    pub(super) fn deadline(&self) -> Option<i64> {
         let schedules = self.schedules.as_ref().and_then(Schedules::next_deadline);
         [self.deadline, schedules.map(Timestamp::nanos)].into_iter().flatten().min()
     }
 
     /// Sets when to look again. `oldest` is the time until the oldest message expires, when that
     /// is known.
-    pub fn arm(&mut self, config: &StreamConfig, now: Timestamp, oldest: Option<i64>) {
+    pub(super) fn arm(&mut self, config: &StreamConfig, now: Timestamp, oldest: Option<i64>) {
         let next_ttl = self.ttls.as_ref().and_then(TimeWheel::next_expiry);
         if config.max_age <= 0 && next_ttl.is_none() {
             self.deadline = None;
@@ -154,7 +154,7 @@ impl Expiry {
     }
 
     /// The wall clock was set.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         let mut deadline = self.deadline.map(Timestamp::from_nanos);
         step.hasten(&mut deadline);
         self.deadline = deadline.map(Timestamp::nanos);
@@ -164,7 +164,7 @@ impl Expiry {
         }
     }
 
-    pub fn disarm(&mut self) {
+    pub(super) fn disarm(&mut self) {
         self.deadline = None;
     }
 }

@@ -24,59 +24,59 @@ pub(super) struct Paths {
 }
 
 impl Paths {
-    pub fn new(dir: &Path) -> Paths {
+    pub(super) fn new(dir: &Path) -> Paths {
         Paths { dir: dir.to_path_buf(), msgs: dir.join("msgs") }
     }
 
-    pub fn block(&self, index: u32) -> PathBuf {
+    pub(super) fn block(&self, index: u32) -> PathBuf {
         self.msgs.join(format!("{index}.blk"))
     }
 
-    pub fn block_key(&self, index: u32) -> PathBuf {
+    pub(super) fn block_key(&self, index: u32) -> PathBuf {
         self.msgs.join(format!("{index}.key"))
     }
 
-    pub fn index_db(&self) -> PathBuf {
+    pub(super) fn index_db(&self) -> PathBuf {
         self.msgs.join("index.db")
     }
 
-    pub fn ttl_db(&self) -> PathBuf {
+    pub(super) fn ttl_db(&self) -> PathBuf {
         self.msgs.join("thw.db")
     }
 
-    pub fn schedules_db(&self) -> PathBuf {
+    pub(super) fn schedules_db(&self) -> PathBuf {
         self.msgs.join("sched.db")
     }
 
-    pub fn sources_db(&self) -> PathBuf {
+    pub(super) fn sources_db(&self) -> PathBuf {
         self.dir.join("sources.db")
     }
 
-    pub fn lost_db(&self) -> PathBuf {
+    pub(super) fn lost_db(&self) -> PathBuf {
         self.dir.join("lost.db")
     }
 
-    pub fn consumers(&self) -> PathBuf {
+    pub(super) fn consumers(&self) -> PathBuf {
         self.dir.join("obs")
     }
 
-    pub fn purged(&self) -> PathBuf {
+    pub(super) fn purged(&self) -> PathBuf {
         self.dir.join("__msgs__")
     }
 
-    pub fn new_msgs(&self) -> PathBuf {
+    pub(super) fn new_msgs(&self) -> PathBuf {
         self.dir.join("__new_msgs__")
     }
 
-    pub fn meta(&self) -> PathBuf {
+    pub(super) fn meta(&self) -> PathBuf {
         self.dir.join("meta.inf")
     }
 
-    pub fn meta_sum(&self) -> PathBuf {
+    pub(super) fn meta_sum(&self) -> PathBuf {
         self.dir.join("meta.sum")
     }
 
-    pub fn meta_key(&self) -> PathBuf {
+    pub(super) fn meta_key(&self) -> PathBuf {
         self.dir.join("meta.key")
     }
 }

@@ -147,15 +147,19 @@ impl FileStore {
 
     /// Records a failure, which can be retried if it is transient.
     pub(super) fn fail_for_now(&mut self, error: StoreError) -> StoreError {
-        let is_alone = self.failed.is_none() || self.can_try_again;
-        let error = self.fail(error);
-        self.can_try_again = is_alone && error.is_passing();
-        error
+        let can_retry = error.is_passing();
+        self.record_failure(error, can_retry)
+    }
+
+    pub(super) fn clear_failure(&mut self) {
+        self.failed = Default::default();
+        self.unmarked.clear();
+        self.unmarkable = 0;
     }
 
     /// Retries the failed writes, and accepts messages again on success.
     pub(super) fn write_again(&mut self) -> StoreResult<()> {
-        if !self.can_try_again {
+        if !self.failed.can_retry() {
             return self.writable();
         }
         if let Some(under_way) = &self.under_way {
@@ -164,14 +168,9 @@ impl FileStore {
         let done =
             self.settle_sync().and_then(|()| self.flush_last()).and_then(|()| self.sync_names());
         match &done {
-            Ok(()) => {
-                self.failed = None;
-                self.can_try_again = false;
-                self.unmarked.clear();
-                self.unmarkable = 0;
-            }
+            Ok(()) => self.clear_failure(),
             Err(error) if error.is_passing() => {}
-            Err(error) => self.failed = Some(error.clone()),
+            Err(error) => self.failed.replace_error(error.clone()),
         }
         done
     }
@@ -365,13 +364,12 @@ impl FileStore {
     /// Makes room for a purge: removes all blocks before the one that records the last durable sequence, and cuts
     /// that one down to a tombstone.
     pub(super) fn purge_first_blocks(&mut self) -> StoreResult<()> {
-        let Some(interest_sender) =
-            self.blocks.iter().rposition(|block| self.reports_durable(block))
+        let Some(reporting) = self.blocks.iter().rposition(|block| self.reports_durable(block))
         else {
             return Ok(());
         };
         let (mut messages, mut bytes) = (0, 0);
-        for position in 0..=interest_sender {
+        for position in 0..=reporting {
             let (gone, size) = self.empty_block(position, Removal::Request)?;
             messages += gone;
             bytes += size;
@@ -379,7 +377,7 @@ impl FileStore {
         if messages > 0 {
             self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
         }
-        self.blocks.drain(..interest_sender);
+        self.blocks.drain(..reporting);
         // Also those of blocks that were dropped before and not unlinked yet.
         let first = self.blocks[0].index;
         let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);
@@ -431,11 +429,10 @@ impl FileStore {
         if !self.can_unlink_early() {
             return Ok(false);
         }
-        let Some(interest_sender) = self.blocks.iter().rfind(|block| self.reports_durable(block))
-        else {
+        let Some(reporting) = self.blocks.iter().rfind(|block| self.reports_durable(block)) else {
             return Ok(false);
         };
-        let path = self.paths.block(interest_sender.index);
+        let path = self.paths.block(reporting.index);
         let synced = self.disk.open(&path, OpenMode::ReadWrite).and_then(|file| file.sync_data());
         if let Err(error) = synced {
             return Err(self.fail(disk_error("sync", &path, &error)));

@@ -22,7 +22,7 @@ pub(super) struct Pieces<'a> {
 }
 
 impl Pieces<'_> {
-    pub const NONE: Pieces<'static> = Pieces { head: &[0; 16], body: &[], rest: &[] };
+    pub(super) const NONE: Pieces<'static> = Pieces { head: &[0; 16], body: &[], rest: &[] };
 }
 
 /// Records that are hashed side by side: as many as have room in the registers.
@@ -221,7 +221,7 @@ mod avx2 {
     }
 
     #[target_feature(enable = "avx2")]
-    pub fn sum(key: &[u64; 4], pieces: Pieces<'_>) -> u64 {
+    pub(super) fn sum(key: &[u64; 4], pieces: Pieces<'_>) -> u64 {
         let mut state = start(key);
         match pieces.body.split_first_chunk::<16>() {
             Some((body, more)) if pieces.rest.is_empty() => {
@@ -272,7 +272,7 @@ mod avx2 {
     }
 
     #[target_feature(enable = "avx2")]
-    pub fn sum_lanes(key: &[u64; 4], records: &[Pieces<'_>; LANES]) -> [u64; LANES] {
+    pub(super) fn sum_lanes(key: &[u64; 4], records: &[Pieces<'_>; LANES]) -> [u64; LANES] {
         let mut states = [start(key); LANES];
         let mut packets: [std::slice::Iter<'_, [u8; PACKET]>; LANES] =
             std::array::from_fn(|_| [].iter());

@@ -407,9 +407,8 @@ impl FileStore {
                 .write_atomic(&path, &content, durability)
                 .map_err(|error| disk_error("write", &path, &error))?;
             if durability == Durability::Synced {
-                self.index_on_disk = true;
+                self.index.written();
                 self.names = Names::Changed;
-                self.dirty = false;
             }
             durability = Durability::Lazy;
         }
@@ -447,7 +446,7 @@ impl FileStore {
         self.pin_last_blocks()?;
         let index = self.index_content();
         // Even a write that fails may have put the file in place.
-        self.indexed_tails.push(index.last_checksum);
+        self.index.add_tail(index.last_checksum);
         let content = index.encode();
         let mut file = match &self.key {
             None => content,

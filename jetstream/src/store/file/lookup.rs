@@ -548,7 +548,7 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    pub fn may_be_in(&self, block: u32) -> bool {
+    pub(super) fn may_be_in(&self, block: u32) -> bool {
         self.first_block <= block && block <= self.last_block
     }
 }

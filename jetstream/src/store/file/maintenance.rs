@@ -84,11 +84,11 @@ pub(super) struct Maintenance {
 
 impl Maintenance {
     /// No pending work. `next_block_index` is the number of the first block.
-    pub fn new(next_block_index: u32) -> Maintenance {
+    pub(super) fn new(next_block_index: u32) -> Maintenance {
         Maintenance { next_block_index, ..Maintenance::default() }
     }
 
-    pub fn forget_block(&mut self, index: u32) {
+    pub(super) fn forget_block(&mut self, index: u32) {
         self.erase.remove(&index);
         self.compress.remove(&index);
         self.compact.remove(&index);
@@ -96,7 +96,7 @@ impl Maintenance {
     }
 
     /// Forgets all blocks; `last` is the one that stays.
-    pub fn forget_all_blocks(&mut self, last: u32) {
+    pub(super) fn forget_all_blocks(&mut self, last: u32) {
         self.erase.clear();
         self.compress.clear();
         self.compact.clear();
@@ -107,7 +107,7 @@ impl Maintenance {
         self.next_block_index = last.saturating_add(1);
     }
 
-    pub fn record_cache_use(&mut self, now: i64, expire: Duration) {
+    pub(super) fn record_cache_use(&mut self, now: i64, expire: Duration) {
         let due = now.saturating_add(nanos(expire));
         if self.cache_deadline.is_none() {
             self.cache_deadline = Some(due);
@@ -115,7 +115,7 @@ impl Maintenance {
     }
 
     /// Shifts the deadlines after a step of the wall clock.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift_nanos(self.cache_deadline.iter_mut().chain(&mut self.index_deadline));
     }
 
@@ -136,7 +136,7 @@ impl FileStore {
         if self.maintenance.has_work() || self.wanted_key().is_some() {
             return Some(self.now);
         }
-        let index = if self.dirty {
+        let index = if self.index.is_stale() {
             Some(self.maintenance.index_deadline.unwrap_or(self.now))
         } else {
             None
@@ -185,7 +185,7 @@ impl FileStore {
         if let Some(index) = self.maintenance.compress.pop_first() {
             self.compress_block(index)?;
         }
-        if self.dirty {
+        if self.index.is_stale() {
             match self.maintenance.index_deadline {
                 None => {
                     self.maintenance.index_deadline =
@@ -218,7 +218,8 @@ impl FileStore {
     /// The block whose key is to be written ahead: the next one, once the last block is a quarter full and growing.
     fn wanted_key(&self) -> Option<u32> {
         let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size / 4;
-        self.missing_key().filter(|_| self.dirty && self.blocks.back().is_some_and(is_due))
+        self.missing_key()
+            .filter(|_| self.index.is_stale() && self.blocks.back().is_some_and(is_due))
     }
 
     /// The next block, if it needs a key that is not written yet.
@@ -417,7 +418,7 @@ impl FileStore {
         block.displaced.clear();
         block.compacted_at = Some(block.bytes);
         self.drop_index_file()?;
-        self.dirty = true;
+        self.index.mark_stale();
         Ok(())
     }
 

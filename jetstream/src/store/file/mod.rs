@@ -17,10 +17,10 @@
 //! We assume that changes to a directory become durable in the order in which they were made.
 //!
 //! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`, `subject_index`,
-//! `scan`, `sketch`, `cold` (one block in memory, or one record of it), `append` (write path), `syncing`, `remove`,
+//! `scan`, `sketch`, `point_read` (one block in memory, or one record of it), `append` (write path), `sync`, `remove`,
 //! `purge`, `limits`, `expiry`, `maintenance`, `full_disk` (removal), `repair` (lost messages), `lookup`, `counts`,
-//! `prefetch` (queries), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening), `frozen`, `snapshot`,
-//! `archive`, `restore` (backups), `many` (for RAFT logs).
+//! `prefetch` (queries), `index_db`, `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`,
+//! `archive`, `restore` (backups), `raft_log` (for RAFT logs).
 
 mod append;
 pub mod archive;
@@ -31,6 +31,7 @@ pub mod compression;
 mod counts;
 pub mod encryption;
 mod expiry;
+mod failure;
 mod files;
 mod full_disk;
 mod point_read;
@@ -38,6 +39,7 @@ mod point_read;
 #[allow(unsafe_code)]
 mod highway64;
 pub mod index_db;
+mod index_state;
 mod limits;
 mod lookup;
 mod maintenance;
@@ -76,7 +78,7 @@ use sublist::stree::SubjectTree;
 use self::block::{Block, Mark};
 use self::encryption::{AssetKey, EncryptionConfig};
 use self::files::Paths;
-use self::record::{Checksum, NamedHash};
+use self::record::NamedHash;
 use crate::config::{StoreCompression, StreamConfig};
 use crate::disk::{DiskFile, DiskJob, SharedDisk};
 use crate::store::error::{StoreError, StoreResult};
@@ -243,10 +245,7 @@ pub struct FileStore {
     /// They have changed in a way that no message shows, so the next sync writes them.
     sources_unsaved: bool,
 
-    /// Why the store takes no more writes.
-    failed: Option<StoreError>,
-    /// The failure was transient, so the failed operation can be retried.
-    can_try_again: bool,
+    failed: failure::Failure,
     /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
     /// How many of them were left by the last attempt to erase them. The next one waits for another removal.
@@ -267,12 +266,7 @@ pub struct FileStore {
     /// The sync that was started and not ended.
     under_way: Option<sync::InFlightSync>,
     durable: u64,
-    /// An index file is on disk.
-    index_on_disk: bool,
-    /// The last-record checksums in the current index file and in older ones that a crash may bring back.
-    indexed_tails: Vec<Checksum>,
-    /// Something changed since the index file was written.
-    dirty: bool,
+    index: index_state::IndexState,
 
     effects: VecDeque<StoreEffect>,
     access: u64,
@@ -297,7 +291,7 @@ impl fmt::Debug for FileStore {
 impl FileStore {
     /// Checks that messages can be removed. That is still possible after a transient write error.
     fn removable(&self) -> StoreResult<()> {
-        if self.can_try_again { self.open_check() } else { self.writable() }
+        if self.failed.can_retry() { self.open_check() } else { self.writable() }
     }
 
     fn open_check(&self) -> StoreResult<()> {
@@ -305,7 +299,7 @@ impl FileStore {
     }
 
     fn writable(&self) -> StoreResult<()> {
-        if let Some(error) = &self.failed {
+        if let Some(error) = self.failed.error() {
             return Err(error.clone());
         }
         self.open_check()
@@ -313,10 +307,12 @@ impl FileStore {
 
     /// Remembers a failed write: what is on disk is not known any more.
     fn fail(&mut self, error: StoreError) -> StoreError {
-        self.can_try_again = false;
-        if self.failed.is_none() {
+        self.record_failure(error, false)
+    }
+
+    fn record_failure(&mut self, error: StoreError, can_retry: bool) -> StoreError {
+        if self.failed.record(&error, can_retry) {
             self.warn(format!("Critical write error: {error}"));
-            self.failed = Some(error.clone());
         }
         error
     }
@@ -480,7 +476,7 @@ impl FileStore {
         self.lost.bytes += bytes;
         self.remember_lost();
         self.select_first();
-        self.dirty = true;
+        self.index.mark_stale();
         let (low, high) = (missing.sequences.first(), missing.sequences.last());
         self.warn(format!(
             "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \

@@ -36,7 +36,7 @@ pub(super) struct Marks {
 impl Marks {
     /// Records a message record. Records must be noted in offset order.
     #[inline]
-    pub fn record(&mut self, offset: u32, seq: u64) {
+    pub(super) fn record(&mut self, offset: u32, seq: u64) {
         match self.places.last() {
             Some((last, _)) if offset - last < SPACING => {}
             _ => self.places.push((offset, seq)),
@@ -50,7 +50,7 @@ impl Marks {
         }
     }
 
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.places.clear();
         self.reads = 0;
     }

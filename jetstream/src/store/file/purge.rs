@@ -92,13 +92,9 @@ impl FileStore {
         self.doomed.clear();
         self.doomed_unsynced.clear();
         self.names = Names::Synced;
-        self.index_on_disk = false;
-        self.indexed_tails.clear();
-        self.dirty = true;
-        self.failed = None;
-        self.can_try_again = false;
-        self.unmarked.clear();
-        self.unmarkable = 0;
+        self.index = Default::default();
+        self.index.mark_stale();
+        self.clear_failure();
         if messages > 0 {
             self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
         }
@@ -403,7 +399,7 @@ impl FileStore {
         self.maintenance.emptied = true;
         self.tidy()?;
         self.sync_now()?;
-        self.dirty = true;
+        self.index.mark_stale();
         Ok(())
     }
 
@@ -631,7 +627,7 @@ impl FileStore {
             block.last.timestamp = now.nanos();
         }
         self.sync_now()?;
-        self.dirty = true;
+        self.index.mark_stale();
         Ok(())
     }
 

@@ -26,7 +26,7 @@ pub(super) struct Window {
 
 impl Window {
     /// Verifies the records in `bytes`, up to the first invalid one. `bytes` must start at a record.
-    pub fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: i64) -> Window {
+    pub(super) fn new(block: u32, bytes: Vec<u8>, hash: &NamedHash, now: i64) -> Window {
         let (mut records, mut run) = (Vec::new(), RecordRun::default());
         let (mut at, mut previous) = (0, 0);
         loop {
@@ -46,7 +46,7 @@ impl Window {
     }
 
     /// The messages' sequences and their offsets in the window.
-    pub fn records(&self) -> &[(u64, u32)] {
+    pub(super) fn records(&self) -> &[(u64, u32)] {
         &self.records
     }
 
@@ -71,7 +71,7 @@ pub(super) struct Windows(Vec<Window>);
 
 impl Windows {
     /// The record of a live sequence in `block`, if a window holds it.
-    pub fn find(&mut self, block: u32, seq: u64, now: i64) -> Option<ColdRecord> {
+    pub(super) fn find(&mut self, block: u32, seq: u64, now: i64) -> Option<ColdRecord> {
         let mut windows = self.0.iter().enumerate().filter(|(_, window)| window.block == block);
         let (at, record) = windows.find_map(|(at, window)| Some((at, window.record(seq)?)))?;
         if at > 0 {
@@ -82,34 +82,34 @@ impl Windows {
     }
 
     /// Whether a window of `block` ends at most `near` sequences before `seq`.
-    pub fn ends_before(&self, block: u32, seq: u64, near: u64) -> bool {
+    pub(super) fn ends_before(&self, block: u32, seq: u64, near: u64) -> bool {
         let mut ends = self.0.iter().filter(|w| w.block == block).filter_map(|w| w.records.last());
         ends.any(|(last, _)| seq.checked_sub(*last).is_some_and(|distance| distance <= near))
     }
 
-    pub fn add(&mut self, window: Window) {
+    pub(super) fn add(&mut self, window: Window) {
         self.0.truncate(MAX - 1);
         self.0.insert(0, window);
     }
 
     /// Drops the windows not used after `since`. Returns the oldest last-use time among the rest.
-    pub fn expire(&mut self, since: i64) -> Option<i64> {
+    pub(super) fn expire(&mut self, since: i64) -> Option<i64> {
         self.0.retain(|window| window.used_at > since);
         self.0.iter().map(|window| window.used_at).min()
     }
 
     /// Shifts the last-use times after a step of the wall clock.
-    pub fn clock_stepped(&mut self, step: ClockStep) {
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift_nanos(self.0.iter_mut().map(|window| &mut window.used_at));
     }
 
     /// Drops the windows of a block whose content changes.
-    pub fn forget(&mut self, block: u32) {
+    pub(super) fn forget(&mut self, block: u32) {
         self.0.retain(|window| window.block != block);
     }
 
     /// Drops all windows.
-    pub fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.0.clear();
     }
 }

@@ -57,7 +57,7 @@ struct ScannedBlock {
 impl Source<'_> {
     /// The key of a block: `None` inside when blocks are not encrypted. `Ok(None)` when its key
     /// file cannot be opened.
-    pub fn block_key(&self, index: u32) -> StoreResult<Option<BlockKey>> {
+    pub(super) fn block_key(&self, index: u32) -> StoreResult<Option<BlockKey>> {
         let path = self.paths.block_key(index);
         let file = match self.disk.read(&path) {
             Ok(file) => Some(file),
@@ -195,7 +195,7 @@ impl FileStore {
                 self.append_tombstone(repeated.seq, repeated.timestamp)?;
             }
         }
-        self.dirty = true;
+        self.index.mark_stale();
         Ok(())
     }
 

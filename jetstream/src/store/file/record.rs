@@ -260,7 +260,7 @@ impl RecordRun {
     const MAX: usize = 32;
 
     /// Reads one run of records from `at` on. Returns those before the first invalid one, with their offsets.
-    pub fn read(
+    pub(super) fn read(
         &mut self,
         data: &[u8],
         at: usize,

@@ -118,8 +118,7 @@ impl FileStore {
             subjects: Default::default(),
             lost: Lost::default(),
             consumers: 0,
-            failed: None,
-            can_try_again: false,
+            failed: Default::default(),
             unmarked: BTreeSet::new(),
             unmarkable: 0,
             room: Default::default(),
@@ -132,9 +131,7 @@ impl FileStore {
             meta_staged: false,
             under_way: None,
             durable: 0,
-            index_on_disk: false,
-            indexed_tails: Vec::new(),
-            dirty: false,
+            index: Default::default(),
             effects: Default::default(),
             access: 0,
             now: now.nanos(),
@@ -338,7 +335,7 @@ impl FileStore {
                 return Err(None);
             }
         };
-        self.index_on_disk = true;
+        self.index.found();
         let index = match IndexFile::open(&file, &self.name_hash, self.key.as_ref()) {
             Ok(index) => Box::new(index),
             Err(error) => {
@@ -346,7 +343,7 @@ impl FileStore {
                 return Err(None);
             }
         };
-        self.indexed_tails.push(index.last_checksum);
+        self.index.add_tail(index.last_checksum);
         if let Err(error) = index.check() {
             self.warn(error.to_string());
             // An inconsistent index is no evidence of the prior state.

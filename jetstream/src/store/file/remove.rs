@@ -245,7 +245,7 @@ impl FileStore {
                 }
                 written => written?,
             }
-            if self.can_try_again {
+            if self.failed.can_retry() {
                 self.unmarked.insert(seq);
             }
         }
@@ -283,7 +283,7 @@ impl FileStore {
             self.select_first();
         }
         self.expiry.on_removed(seq, raw.timestamp, ttl);
-        self.dirty = true;
+        self.index.mark_stale();
         Ok(Some(RemovedMessage { subject, bytes: len }))
     }
 
@@ -374,7 +374,7 @@ impl FileStore {
         self.totals.messages -= messages;
         self.totals.bytes -= bytes;
         self.select_first();
-        self.dirty = true;
+        self.index.mark_stale();
         Ok((messages, bytes))
     }
 

@@ -203,7 +203,7 @@ impl FileStore {
         if self.lost.sequences.is_empty() {
             self.lost.bytes = 0;
         }
-        self.dirty = true;
+        self.index.mark_stale();
         if let Some(missing) = block.index_loaded() {
             self.declare_lost(position, missing);
         }

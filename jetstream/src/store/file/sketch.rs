@@ -53,7 +53,7 @@ pub(super) struct Wanted {
 
 impl Wanted {
     /// The patterns for `filter`; `None` if sketches would not help.
-    pub fn of(filter: &SubjectFilter) -> Option<Wanted> {
+    pub(super) fn of(filter: &SubjectFilter) -> Option<Wanted> {
         let filters = filter.parts();
         if filters.len() > MAX_PARTS {
             return None;
@@ -70,12 +70,12 @@ impl Wanted {
     }
 
     /// Whether a subject with this sketch may match. True for an unknown sketch.
-    pub fn fits(&self, sketch: Sketch) -> bool {
+    pub(super) fn fits(&self, sketch: Sketch) -> bool {
         sketch == UNKNOWN || self.parts.iter().any(|part| sketch & part.mask == part.value)
     }
 
     /// The index of the first sketch at or after `from` whose subject may match.
-    pub fn first_in(&self, sketches: &[Sketch], from: usize) -> Option<usize> {
+    pub(super) fn first_in(&self, sketches: &[Sketch], from: usize) -> Option<usize> {
         let mut at = from;
         for together in sketches.get(from..)?.chunks(TOGETHER) {
             let mut fits = false;

@@ -88,7 +88,7 @@ impl Store for FileStore {
     }
 
     fn keeps_removals(&self) -> bool {
-        self.unmarked.is_empty() && (self.failed.is_none() || self.can_try_again)
+        self.unmarked.is_empty() && (self.failed.is_none() || self.failed.can_retry())
     }
 
     fn try_flush(&mut self) -> bool {
@@ -359,7 +359,7 @@ impl Store for FileStore {
 
     fn set_source_position(&mut self, index_name: &str, position: SourcePosition) {
         self.sources.set(index_name, position);
-        self.dirty = true;
+        self.index.mark_stale();
     }
 
     fn set_consumers(&mut self, count: u64) {
@@ -417,7 +417,8 @@ impl Store for FileStore {
     fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         self.record_time(now);
         self.open_check()?;
-        let is_current = self.index_on_disk && !self.dirty && !FileStore::has_unsynced(self);
+        let is_current =
+            self.index.is_on_disk() && !self.index.is_stale() && !FileStore::has_unsynced(self);
         if self.failed.is_some() || is_current {
             self.close();
             return Ok(None);

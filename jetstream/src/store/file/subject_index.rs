@@ -24,7 +24,7 @@ pub(super) trait Slots {
 pub(super) struct SubjectHash(u32);
 
 impl SubjectHash {
-    pub fn of(subject: &[u8]) -> SubjectHash {
+    pub(super) fn of(subject: &[u8]) -> SubjectHash {
         let hash = ahash::RandomState::with_seeds(1, 2, 3, 4).hash_one(subject);
         SubjectHash((hash >> 32) as u32)
     }
@@ -55,22 +55,22 @@ pub(super) struct SubjectIndex {
 }
 
 impl SubjectIndex {
-    pub fn with_slots(slots: usize) -> SubjectIndex {
+    pub(super) fn with_slots(slots: usize) -> SubjectIndex {
         SubjectIndex { table: HashTable::new(), next: vec![END; slots] }
     }
 
-    pub fn memory(&self) -> usize {
+    pub(super) fn memory(&self) -> usize {
         self.table.capacity() * (std::mem::size_of::<Entry>() + 1) + self.next.capacity() * 4
     }
 
-    pub fn grow(&mut self, slots: usize) {
+    pub(super) fn grow(&mut self, slots: usize) {
         if self.next.len() < slots {
             self.next.resize(slots, END);
         }
     }
 
     /// Adds a slot above all existing ones, whose record is at `offset`.
-    pub fn append(&mut self, slot: u32, subject: &[u8], offset: u32, slots: &impl Slots) {
+    pub(super) fn append(&mut self, slot: u32, subject: &[u8], offset: u32, slots: &impl Slots) {
         if slot == END {
             return;
         }
@@ -104,7 +104,7 @@ impl SubjectIndex {
     }
 
     /// Accounts for the removal of one of a subject's messages.
-    pub fn remove(&mut self, subject: &[u8], slots: &impl Slots) {
+    pub(super) fn remove(&mut self, subject: &[u8], slots: &impl Slots) {
         let hash = SubjectHash::of(subject);
         let found = self.table.find_entry(hash.spread(), |entry| {
             entry.hash == hash && slots.subject(entry.named_at) == Some(subject)
@@ -130,7 +130,7 @@ impl SubjectIndex {
     }
 
     /// The first live slot of a subject at or after `from`.
-    pub fn first_from(
+    pub(super) fn first_from(
         &mut self,
         subject: &[u8],
         hash: SubjectHash,
@@ -162,7 +162,7 @@ impl SubjectIndex {
     }
 
     /// The last live slot of a subject at or before `to`.
-    pub fn last_to(
+    pub(super) fn last_to(
         &mut self,
         subject: &[u8],
         hash: SubjectHash,
@@ -201,7 +201,7 @@ impl SubjectIndex {
     }
 
     /// How many live messages of a subject there are at or after `from`.
-    pub fn count_from(
+    pub(super) fn count_from(
         &mut self,
         subject: &[u8],
         hash: SubjectHash,
@@ -222,7 +222,10 @@ impl SubjectIndex {
     }
 
     /// Every subject with its number of messages, in no order.
-    pub fn subjects<'a>(&self, slots: &'a impl Slots) -> impl Iterator<Item = (&'a [u8], u64)> {
+    pub(super) fn subjects<'a>(
+        &self,
+        slots: &'a impl Slots,
+    ) -> impl Iterator<Item = (&'a [u8], u64)> {
         self.table
             .iter()
             .filter_map(move |entry| Some((slots.subject(entry.named_at)?, u64::from(entry.count))))
@@ -230,7 +233,7 @@ impl SubjectIndex {
 
     /// Every subject with its last live slot, in no order; those whose last slot is dead are left
     /// out.
-    pub fn lasts<'a>(&self, slots: &'a impl Slots) -> impl Iterator<Item = (&'a [u8], u32)> {
+    pub(super) fn lasts<'a>(&self, slots: &'a impl Slots) -> impl Iterator<Item = (&'a [u8], u32)> {
         self.table.iter().filter_map(move |entry| {
             slots.offset(entry.last)?;
             Some((slots.subject(entry.named_at)?, entry.last))
@@ -238,7 +241,7 @@ impl SubjectIndex {
     }
 
     /// How many subjects there are.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.table.len()
     }
 }

@@ -55,7 +55,7 @@ fn table_of(hash: u64) -> usize {
 
 impl SubjectTotals {
     /// Counts one message in `block` for each of `subjects`.
-    pub fn add(&self, subjects: &[&[u8]], block: u32) {
+    pub(super) fn add(&self, subjects: &[&[u8]], block: u32) {
         let hashes: Vec<u64> = subjects.iter().map(|name| self.hasher.hash_one(name)).collect();
         let mut ends = [0usize; TABLES];
         for hash in &hashes {
@@ -82,7 +82,7 @@ impl SubjectTotals {
     }
 
     /// Moves the counts into an empty tree.
-    pub fn move_to(self, tree: &mut SubjectTree<SubjectInfo>) {
+    pub(super) fn move_to(self, tree: &mut SubjectTree<SubjectInfo>) {
         let tables: Vec<Table> = self
             .tables
             .into_iter()

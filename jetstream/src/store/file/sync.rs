@@ -29,7 +29,7 @@ pub(super) enum Names {
 }
 
 impl Names {
-    pub fn add_block(&mut self, index: u32) {
+    pub(super) fn add_block(&mut self, index: u32) {
         *self = match self {
             Names::Synced => Names::Added(index..=index),
             Names::Added(added) if added.end().checked_add(1) == Some(index) => {
@@ -114,7 +114,7 @@ impl FileStore {
             }
             Names::Changed => {
                 job.sync_dir(self.disk.clone(), self.paths.msgs.clone());
-                indexes_gone = self.replaced_indexes();
+                indexes_gone = self.index.replaced();
             }
         }
         self.save_sources(&mut job);
@@ -124,7 +124,7 @@ impl FileStore {
             return Ok(None);
         }
         let unlinks = !self.doomed.is_empty();
-        if unlinks && self.index_on_disk {
+        if unlinks && self.index.is_on_disk() {
             // A block that the index lists but that is missing would look like data loss.
             job.remove_file(self.disk.clone(), self.paths.index_db());
         }
@@ -141,11 +141,6 @@ impl FileStore {
             purges: false,
         });
         Ok(Some(job))
-    }
-
-    /// How many removed or replaced index files a crash could bring back before the next directory sync.
-    fn replaced_indexes(&self) -> usize {
-        self.indexed_tails.len().saturating_sub(usize::from(self.index_on_disk))
     }
 
     /// Starts a purge: `swap` replaces the message directory with a new one. Pending and running sync work runs first.
@@ -205,12 +200,12 @@ impl FileStore {
         }
         let InFlightSync { last, unlinks, indexes_gone, purges, .. } = under_way;
         self.durable = self.durable.max(last);
-        self.indexed_tails.drain(..indexes_gone.min(self.indexed_tails.len()));
+        self.index.forget(indexes_gone);
         self.maintenance.trash |= purges;
         // Files kept open for the sync are closed once they are idle.
         self.maintenance.record_cache_use(self.now, self.cache_expire);
         if unlinks {
-            self.dirty |= std::mem::take(&mut self.index_on_disk);
+            self.index.removed();
             self.record_unlinked();
         }
         Ok(())
@@ -235,7 +230,7 @@ impl FileStore {
                 return Err(self.fail_for_now(error));
             }
             self.names = Names::Synced;
-            self.indexed_tails.drain(..self.replaced_indexes());
+            self.index.forget(self.index.replaced());
         }
         Ok(())
     }

@@ -133,11 +133,6 @@ impl MemoryStore {
         Ok(store)
     }
 
-    /// Heap bytes of the store's indexes, excluding the message records.
-    pub fn index_heap_bytes(&self) -> usize {
-        self.slots.heap_bytes() + self.subjects.heap_bytes()
-    }
-
     fn check_open(&self) -> StoreResult<()> {
         if self.closed { Err(StoreError::Closed) } else { Ok(()) }
     }

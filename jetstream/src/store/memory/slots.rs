@@ -237,7 +237,8 @@ impl Slots {
     }
 
     /// Heap bytes, excluding the records.
-    pub(super) fn heap_bytes(&self) -> usize {
+    #[cfg(test)]
+    fn heap_bytes(&self) -> usize {
         self.chunks.capacity() * size_of::<Chunk>()
             + self
                 .chunks

@@ -548,7 +548,7 @@ impl Stream {
         end: End,
         now: Timestamp,
     ) -> Result<Phase, Published> {
-        if let Some(error) = self.write_error.clone() {
+        if let Some(error) = self.write_error().cloned() {
             self.atomic.remove(id);
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(&error));
             return Err(Published::Failed(error));
@@ -671,7 +671,7 @@ impl Stream {
             match self.apply_as(&proposal, Place::Next, Member::No, now) {
                 Published::Failed(error) => return Err(error),
                 Published::Refused(_) => {
-                    if let Some((error, _)) = &self.lacking {
+                    if let Some((error, _)) = self.failure.refusal() {
                         return Err(error.clone());
                     }
                 }

@@ -287,7 +287,7 @@ impl Stream {
             return Ok(());
         }
         let sequence = self.sequence_of(committed);
-        if let Some(error) = self.write_error.clone() {
+        if let Some(error) = self.write_error().cloned() {
             return Err(NotApplied::Failed(error));
         }
         if sequence > self.last_sequence.next() {
@@ -551,7 +551,7 @@ impl Stream {
 
     /// Records an error of the store that kept it from taking other limits.
     pub(crate) fn limits_failed(&mut self, error: StoreError, now: Timestamp) {
-        self.try_again_later(now);
+        self.failure.retry_later(now);
         self.store_failed(error);
     }
 

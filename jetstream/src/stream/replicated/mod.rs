@@ -244,7 +244,7 @@ impl Stream {
         let matches =
             |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
         self.replica.as_deref().is_some_and(matches)
-            && self.write_error.is_none()
+            && self.write_error().is_none()
             && !self.has_rollup()
             && self.lost().is_none()
     }
@@ -259,10 +259,5 @@ impl Stream {
         let limits =
             committed.rules.as_ref().map_or_else(|| Limits::of(&self.config), |it| it.limits);
         (limits != self.limits_in_force()).then_some(limits)
-    }
-
-    /// Whether this follower must itself remove messages that no consumer takes.
-    pub fn follows_reference(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.follows_reference)
     }
 }

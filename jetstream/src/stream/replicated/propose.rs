@@ -116,12 +116,12 @@ struct SubjectInFlight {
 }
 
 impl Leader {
-    pub fn new(latest: Timestamp, limits: Limits) -> Leader {
+    pub(super) fn new(latest: Timestamp, limits: Limits) -> Leader {
         Leader { latest, limits, ..Leader::default() }
     }
 
     /// Forgets the proposals that are applied, which are those before `next`.
-    pub fn applied_before(&mut self, next: u64) {
+    pub(super) fn applied_before(&mut self, next: u64) {
         while self.in_flight.front().is_some_and(|first| first.end <= next)
             && let Some(applied) = self.in_flight.pop_front()
         {
@@ -144,15 +144,15 @@ impl Leader {
     }
 
     /// The fast batch of the oldest proposal in flight.
-    pub fn take_fast(&mut self) -> Option<FastReply> {
+    pub(super) fn take_fast(&mut self) -> Option<FastReply> {
         self.in_flight.front_mut()?.fast.take().map(|fast| *fast)
     }
 
-    pub fn removal_applied(&mut self, sequence: StreamSequence) {
+    pub(super) fn removal_applied(&mut self, sequence: StreamSequence) {
         self.removals.remove(&sequence);
     }
 
-    pub fn purge_applied(&mut self) {
+    pub(super) fn purge_applied(&mut self) {
         self.purges = self.purges.saturating_sub(1);
     }
 

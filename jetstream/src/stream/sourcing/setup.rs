@@ -26,7 +26,7 @@ fn start_without_position(configured: Option<DateTime>, state: &StreamState) -> 
 impl Stream {
     /// Sends the request a link is due for.
     pub(super) fn ask(&mut self, number: usize, now: Timestamp) {
-        if self.write_error.is_some() {
+        if self.write_error().is_some() {
             // Nothing could be stored.
             self.disconnect(number);
             return;

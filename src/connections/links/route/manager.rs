@@ -233,11 +233,6 @@ impl Cluster {
         self.address
     }
 
-    /// The number of registered routes.
-    pub fn connected(&self) -> usize {
-        self.connected.load(Ordering::Relaxed)
-    }
-
     /// Calls the engine under its lock, then carries out the resulting effects.
     pub fn with<R>(
         &self,

@@ -279,8 +279,8 @@ pub fn wait_for_copies(client: &mut Client, shared: &Shared) {
     }
 }
 
-/// The rules that one replica breaks, each with a sequence, a payload or a key. Interest streams and
-/// work queues are checked by what their consumers get.
+/// The rules that one replica breaks, each with a sequence, a payload or a key. Interest streams
+/// and work queues are checked by what their consumers get.
 pub fn violations_in(
     stream: &str,
     messages: &Messages,

@@ -10,7 +10,7 @@ fn start(disk: &SimDisk, keys: &Option<Keys>) -> StoreResult<StoredLogs> {
     let (store_dir, keys) = (PathBuf::from("/js"), keys.clone());
     let disk = Arc::new(JournaledDisk::new(Arc::new(disk.clone()), store_dir.clone()));
     let server = StoredLogs { disk, store_dir, keys, secrets: secrets() };
-    crate::shard::recover_store(&server).map_err(|error| StoreError::Io(error.to_string()))?;
+    crate::recover_store(&server).map_err(|error| StoreError::Io(error.to_string()))?;
     server.disk.journal().expect("it has one").open();
     Ok(server)
 }

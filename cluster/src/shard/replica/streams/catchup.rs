@@ -72,7 +72,7 @@ pub(crate) struct CatchUp {
 
 impl CatchUp {
     /// Whether messages were received that do not count as stored yet.
-    pub fn has_messages(&self) -> bool {
+    pub(crate) fn has_messages(&self) -> bool {
         !self.messages.is_empty() || self.has_task
     }
 
@@ -220,7 +220,7 @@ impl StreamReplica {
     }
 
     /// Keeps a message of the catch-up until it can be stored, unless too many wait.
-    pub fn catch_up_received(&mut self, message: &Incoming, now: Time) {
+    pub(crate) fn catch_up_received(&mut self, message: &Incoming, now: Time) {
         if let Some(catch_up) =
             self.progress.catch_up.as_mut().filter(|it| it.bytes < MAX_KEPT_BYTES)
         {
@@ -392,5 +392,121 @@ impl StreamReplica {
         if is_due {
             self.request_catch_up(cx);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::entries::stream::StreamOp;
+    use crate::shard::tests::operator::assert_has;
+    use crate::shard::tests::rejoin::catching_up;
+    use crate::shard::tests::script::{SECOND, numbers, text};
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::json;
+
+    #[test]
+    fn a_replica_refuses_a_catch_up_entry_that_is_out_of_order() {
+        use jetstream::stream::ReplicatedMessage;
+        for storage in ["file", "memory"] {
+            let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
+            cluster.take_down(2);
+            cluster.fill(0..1);
+            cluster.discard_log(Some("S"));
+            let (leader, sync) = (cluster.leader("S"), cluster.assignment("S").sync);
+            cluster.drop_messages(&sync, Some(leader));
+            let requests = cluster.subscribe_as_system(2, &sync);
+            cluster.start(2);
+            cluster.seconds(5);
+            let inbox = crate::shard::tests::script::text(
+                &cluster.take(requests).pop().expect("a request").reply,
+            );
+            let skip =
+                StreamOp::Message(ReplicatedMessage { after: 10, ..ReplicatedMessage::default() })
+                    .encode()
+                    .expect("an entry");
+            let errors = cluster.subscribe_as_system(2, "errors");
+            cluster.publish_as_system(2, &inbox, "errors", &skip);
+            cluster.seconds(1);
+            assert!(!cluster.take(errors).pop().expect("an answer").payload.is_empty());
+            cluster.drop_nothing();
+            assert_has!(cluster.send("s.a", "", "1"), { "seq": 2 });
+            assert_eq!(cluster.content("S"), numbers(0..2));
+        }
+    }
+
+    #[test]
+    fn a_replica_catches_up_whose_next_messages_have_expired() {
+        let mut cluster = TestCluster::with_stream(json!({ "max_age": 100 * SECOND }));
+        cluster.fill(0..5);
+        let away = cluster.followers("S")[0];
+        cluster.stop(away);
+        cluster.fill(5..10);
+        cluster.outdate_log("S");
+        cluster.fill(10..15);
+        cluster.start(away);
+        assert_eq!(cluster.extent("S"), [5, 11, 15]);
+        assert!(!cluster.log().contains("critical"), "{}", cluster.log());
+    }
+
+    #[test]
+    fn a_replica_that_stops_in_a_catch_up_keeps_the_leaders_snapshot() {
+        let (mut cluster, away) = catching_up();
+        cluster.fill(10..12);
+        for _ in 0..2 {
+            (0..3).filter(|server| *server != away).for_each(|server| cluster.stop(server));
+            cluster.stop(away);
+            cluster.start(away);
+            cluster.seconds(20);
+            assert!(cluster.health_problem(away).is_some());
+        }
+        (0..3).filter(|server| *server != away).for_each(|server| cluster.start(server));
+        cluster.mute(&[]);
+        assert_eq!(cluster.content("S"), numbers(0..12));
+    }
+
+    #[test]
+    fn a_catch_up_that_ends_early_or_brings_garbage_is_asked_for_again() {
+        let (mut cluster, away) = catching_up();
+        let requests = cluster.subscribe_as_system(away, "$JSC.SYNC.>");
+        for response in [&b""[..], b"\x0e\x80", b"\x05{}"] {
+            cluster.seconds(4);
+            let request = cluster
+                .take(requests)
+                .pop()
+                .unwrap_or_else(|| panic!("no request\n{}", cluster.log()));
+            cluster.publish_as_system(away, &text(&request.reply), "", response);
+        }
+        cluster.mute(&[]);
+        assert_eq!(cluster.content("S"), numbers(0..10));
+    }
+
+    #[test]
+    fn a_stream_that_is_deleted_in_a_catch_up_stays_deleted() {
+        let (mut cluster, away) = catching_up();
+        cluster.api(0, "STREAM.DELETE.S", "");
+        cluster.mute(&[]);
+        cluster.seconds(10);
+        assert!(
+            cluster.running(away).engine().hosted("A", "S").is_none()
+                && cluster.stored_logs(away).is_empty()
+        );
+        assert!(
+            cluster.cluster_of(away).work.open_catch_ups() == 0
+                && cluster.health_problem(away).is_none()
+        );
+    }
+
+    #[test]
+    fn a_replica_without_room_for_its_catch_up_is_not_current_until_it_has_room() {
+        let (mut cluster, away) = catching_up();
+        cluster.synced_disk(away).fill_up();
+        // More than the last block of its files has room for.
+        cluster.send_all(&[("s.a", "", "x".repeat(100_000).as_str()); 3]);
+        cluster.mute(&[]);
+        cluster.seconds(15);
+        assert!(cluster.health_problem(away).is_some() && cluster.common_content("S").is_err());
+        cluster.disk(away).set_capacity(None);
+        assert_eq!(cluster.extent("S"), [13, 1, 13]);
     }
 }

@@ -79,21 +79,21 @@ impl StreamReplica {
     }
 
     /// The name of its group.
-    pub fn group(&self) -> &str {
+    pub(crate) fn group(&self) -> &str {
         &self.group
     }
 
     /// Whether this server leads, and has applied its whole log.
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.leads.is_some()
     }
 
     /// The stream's id in the engine.
-    pub fn stream(&self) -> StreamId {
+    pub(crate) fn stream(&self) -> StreamId {
         self.stream
     }
 
-    pub fn account(&self) -> &str {
+    pub(crate) fn account(&self) -> &str {
         &self.account
     }
 
@@ -102,17 +102,17 @@ impl StreamReplica {
     }
 
     /// Whether it fetches messages from a peer.
-    pub fn is_catching_up(&self) -> bool {
+    pub(crate) fn is_catching_up(&self) -> bool {
         self.progress.catch_up.is_some()
     }
 
     /// Whether it has yet to install a snapshot.
-    pub fn awaits_snapshot(&self) -> bool {
+    pub(crate) fn awaits_snapshot(&self) -> bool {
         self.progress.snapshot.is_some()
     }
 
     /// When it was last seen up to date with a leader.
-    pub fn current_at(&self) -> Option<Time> {
+    pub(crate) fn current_at(&self) -> Option<Time> {
         self.progress.current_at
     }
 
@@ -167,22 +167,22 @@ impl StreamReplica {
     }
 
     /// The error that stopped it from applying entries.
-    pub fn failure(&self) -> Option<&str> {
+    pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
     /// Records that the stream's configuration has changed.
-    pub fn record_update(&mut self) {
+    pub(crate) fn record_update(&mut self) {
         self.progress.is_updated = true;
     }
 
     /// Stops or resumes applying entries, around a sync of the store. Returns whether it was stopped.
-    pub fn set_frozen(&mut self, is_frozen: bool) -> bool {
+    pub(crate) fn set_frozen(&mut self, is_frozen: bool) -> bool {
         std::mem::replace(&mut self.progress.is_frozen, is_frozen)
     }
 
     /// The stream's name in log messages.
-    pub fn label(&self) -> String {
+    pub(crate) fn label(&self) -> String {
         format!("'{} > {}'", self.account, self.name)
     }
 
@@ -378,7 +378,7 @@ impl StreamReplica {
 
     /// The stream's state, if the replica has applied the entry `applied` and synced the messages that
     /// it has fetched. Other peers may leave on the strength of it.
-    pub fn complete_state(
+    pub(crate) fn complete_state(
         &self,
         applied: Index,
         cx: &mut ClusterContext<'_>,
@@ -441,7 +441,7 @@ impl StreamReplica {
     }
 
     /// Installs the snapshot, if the sync of the store has succeeded.
-    pub fn end_snapshot(&mut self, is_synced: bool, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn end_snapshot(&mut self, is_synced: bool, cx: &mut ClusterContext<'_>) {
         if let Some((index, state)) = self.snapshot.end(is_synced) {
             cx.groups.install_snapshot(self.id, index, state, cx.time, cx.out);
         }

@@ -95,7 +95,7 @@ pub(crate) fn wanted(
 
 impl Repair {
     /// Decodes what the peer has sent. `peers` is the number of other replicas.
-    pub fn read(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> Repairs {
+    pub(crate) fn read(&mut self, stream: &mut Stream, sent: &[Bytes], peers: usize) -> Repairs {
         let (mut messages, mut gone) = (Vec::new(), Vec::new());
         for payload in sent {
             if let [ALSO_LOST, sequence @ ..] = &**payload
@@ -209,5 +209,116 @@ impl StreamReplica {
             Outgoing::plain(subject.as_bytes(), json.as_bytes()),
         );
         cx.out.send_system(&subject, json.as_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::shard::tests::repair::{at_rest, counts, damage, payloads};
+    use crate::shard::tests::script::error_code;
+    use crate::shard::tests::test_cluster::TestCluster;
+    use jetstream::disk::Disk;
+    use serde_json::json;
+    use std::path::Path;
+
+    #[test]
+    fn a_consumer_does_not_pass_a_damaged_message() {
+        let mut cluster = at_rest(json!({}));
+        cluster.add_consumer(json!({}));
+        let leader = cluster.consumer_leader();
+        damage(&cluster, leader, 5);
+        let mut seen = Vec::new();
+        for _ in 0..6 {
+            seen.extend(cluster.consume("c", 20));
+        }
+        assert_eq!(seen, payloads());
+        assert_eq!(counts(&mut cluster)[leader], (1, 0));
+    }
+
+    #[test]
+    fn a_damaged_leader_does_not_take_a_lost_key_for_a_missing_one() {
+        let mut cluster = at_rest(json!({}));
+        let leader = cluster.leader_of("S");
+        damage(&cluster, leader, 5);
+        for _ in 0..3 {
+            let response = cluster.send("s.5", "Nats-Expected-Last-Subject-Sequence: 0", "created");
+            assert!(matches!(error_code(&response), 10008 | 10071), "{response}");
+        }
+        assert_eq!(cluster.content("S"), payloads());
+    }
+
+    #[test]
+    fn replicas_mend_each_other_and_give_up_only_what_none_has() {
+        let mut cluster = at_rest(json!({}));
+        for server in 0..3 {
+            cluster.stop(server);
+            [server, (server + 1) % 3, 10]
+                .into_iter()
+                .for_each(|number| damage(&cluster, server, number));
+        }
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.seconds(620);
+        let mut expected = payloads();
+        expected.remove(10);
+        assert_eq!(cluster.content("S"), expected);
+        assert!(
+            counts(&mut cluster).iter().all(|(restored, _)| *restored == 2),
+            "{}",
+            cluster.log()
+        );
+        assert!(cluster.log().contains("has lost 1 messages on all its replicas"));
+    }
+
+    #[test]
+    fn damage_is_remembered_while_no_peer_can_help() {
+        let mut cluster = at_rest(json!({}));
+        damage(&cluster, 2, 4);
+        cluster.cut_off(2, true);
+        cluster.seconds(500);
+        assert!(cluster.log().contains("is damaged on this server between sequences 5 and 5"));
+        cluster.stop(2);
+        cluster.cut_off(2, false);
+        cluster.start(2);
+        assert_eq!(cluster.content("S"), payloads());
+    }
+
+    #[test]
+    fn a_missing_block_comes_back() {
+        let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 100_000 }));
+        let body = "x".repeat(1_000);
+        assert_eq!(cluster.send_all(&vec![("s.a", "", body.as_str()); 90]).len(), 90);
+        cluster.stop(1);
+        cluster
+            .disk(1)
+            .remove_file(Path::new("/js/A/streams/S/msgs/2.blk"))
+            .expect("a second block");
+        cluster.start(1);
+        cluster.seconds(620);
+        assert_eq!(cluster.content("S").len(), 90);
+        assert!(counts(&mut cluster)[1].0 > 0);
+    }
+
+    /// Every second request went to the Go follower, and waited three seconds for it.
+    #[test]
+    fn a_long_repair_does_not_wait_for_a_follower_that_serves_none() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.ask(0, "s.a", "payload 00").expect("an acknowledgement");
+        cluster.fill(0..4_100);
+        cluster.ask(0, "s.a", "payload 01").expect("an acknowledgement");
+        cluster.ask(0, "s.a", "last").expect("an acknowledgement");
+        cluster.seconds(1);
+        cluster.compact_logs();
+        let follower = cluster.followers("S")[0];
+        cluster.kill(follower, false);
+        (0..2).for_each(|number| damage(&cluster, follower, number));
+        cluster.disk(follower).remove_file(Path::new("/js/A/streams/S/msgs/index.db")).ok();
+        cluster.without_subscriptions("$JSC.REPAIR.", |cluster| {
+            cluster.start(follower);
+            cluster.wait_until("the repair", |cluster| {
+                cluster.log().contains("is damaged on this server")
+            });
+            cluster.seconds(2);
+        });
+        assert_eq!(counts(&mut cluster)[follower], (2, 0), "{}", cluster.log());
     }
 }

@@ -84,7 +84,7 @@ fn record(known: &mut BTreeMap<u64, String>, sequence: u64, payload: String) {
 
 impl Clients {
     /// Creates the streams and consumers.
-    pub fn start(cluster: &mut TestCluster, in_memory: bool, mut random: Random) -> Clients {
+    pub(super) fn start(cluster: &mut TestCluster, in_memory: bool, mut random: Random) -> Clients {
         let storage = if in_memory { "memory" } else { "file" };
         let (hour, replicas) =
             (3_600_000_000_000_i64, if random.below(2) == 0 { cluster.servers() } else { 3 });
@@ -130,7 +130,7 @@ impl Clients {
     }
 
     /// A hash of all answers.
-    pub fn trace(&self) -> u64 {
+    pub(super) fn trace(&self) -> u64 {
         self.trace
     }
 
@@ -173,7 +173,12 @@ impl Clients {
     }
 
     /// One round: takes the replies, repeats what has none, and with `produces` begins something new.
-    pub fn act(&mut self, cluster: &mut TestCluster, produces: bool, coverage: &mut Coverage) {
+    pub(super) fn act(
+        &mut self,
+        cluster: &mut TestCluster,
+        produces: bool,
+        coverage: &mut Coverage,
+    ) {
         for inbox in self.inboxes.clone() {
             for (to, response) in cluster.take_routed(inbox) {
                 self.trace = xxh64(&response.payload, self.trace);
@@ -350,7 +355,7 @@ impl Clients {
     }
 
     /// Panics if something acknowledged is lost or doubled. An error says what has not settled yet.
-    pub fn check_end(&mut self, cluster: &mut TestCluster) -> Result<(), String> {
+    pub(super) fn check_end(&mut self, cluster: &mut TestCluster) -> Result<(), String> {
         if let Some(id) = self.unanswered.keys().next() {
             return Err(format!("{id} has no acknowledgement"));
         }

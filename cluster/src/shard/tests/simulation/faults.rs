@@ -108,7 +108,7 @@ pub(super) struct Faults {
 }
 
 impl Faults {
-    pub fn choose(servers: usize, mut random: Random) -> Faults {
+    pub(super) fn choose(servers: usize, mut random: Random) -> Faults {
         let spares_memory = random.below(6) == 0;
         let mut chosen: Vec<Fault> =
             (0..4).map(|_| ALL[random.below(ALL.len() as u64) as usize]).collect();
@@ -128,12 +128,12 @@ impl Faults {
         }
     }
 
-    pub fn spares_memory(&self) -> bool {
+    pub(super) fn spares_memory(&self) -> bool {
         self.spares_memory
     }
 
     /// Makes messages and jobs take time.
-    pub fn begin(&mut self, cluster: &mut TestCluster) {
+    pub(super) fn begin(&mut self, cluster: &mut TestCluster) {
         let transit = cluster.transit();
         transit.random = Random::new(self.random.next());
         transit.delay = Duration::from_millis([1, 5, 25][self.random.below(3) as usize]);
@@ -145,7 +145,7 @@ impl Faults {
     }
 
     /// Ends the faults whose time is over, and now and then begins another one.
-    pub fn strike(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
+    pub(super) fn strike(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
         for (end, fault, server) in std::mem::take(&mut self.lasting) {
             if fault == Fault::PowerLossInAWrite && cluster.disk(server).is_crashed() {
                 cluster.kill(server, true);
@@ -284,7 +284,7 @@ impl Faults {
     }
 
     /// Now and then asks for other peers of a stream, whatever is under way. Needs the servers of [`profiles`].
-    pub fn move_streams(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
+    pub(super) fn move_streams(&mut self, cluster: &mut TestCluster, coverage: &mut Coverage) {
         let Some(leader) = cluster.meta_leader().filter(|_| self.random.below(20) == 0) else {
             return;
         };
@@ -316,19 +316,19 @@ impl Faults {
     }
 
     /// An error unless the streams that faults have created are complete.
-    pub fn check_end(&self, cluster: &mut TestCluster) -> Result<(), String> {
+    pub(super) fn check_end(&self, cluster: &mut TestCluster) -> Result<(), String> {
         self.fresh_streams.check_end(cluster)
     }
 
     /// Leaves out the faults that destroy synced data, which a single replica cannot survive.
-    pub fn keep_synced_data(&mut self) {
+    pub(super) fn keep_synced_data(&mut self) {
         self.chosen.retain(|fault| {
             !matches!(fault, Fault::WipedDisk | Fault::FlippedBit | Fault::DamagedLogTail)
         });
     }
 
     /// Ends all faults.
-    pub fn heal(&mut self, cluster: &mut TestCluster) {
+    pub(super) fn heal(&mut self, cluster: &mut TestCluster) {
         while let Some((_, fault, server)) = self.lasting.pop() {
             self.end(cluster, fault, server);
         }

@@ -37,7 +37,7 @@ pub(super) struct FreshStreams {
 
 impl FreshStreams {
     /// Adds a stream with a few blocks, as far as the cluster replies in time.
-    pub fn add(&mut self, cluster: &mut TestCluster) {
+    pub(super) fn add(&mut self, cluster: &mut TestCluster) {
         let name = format!("FRESH{}", self.acknowledged.len());
         let acknowledged = self.acknowledged.entry(name.clone()).or_default();
         // So small a limit means blocks of 32 kB.
@@ -64,7 +64,7 @@ impl FreshStreams {
     }
 
     /// An error unless all replicas have every acknowledged message.
-    pub fn check_end(&self, cluster: &mut TestCluster) -> Result<(), String> {
+    pub(super) fn check_end(&self, cluster: &mut TestCluster) -> Result<(), String> {
         for (name, acknowledged) in self.acknowledged.iter().filter(|(_, acks)| !acks.is_empty()) {
             let stored = cluster.common_content(name)?;
             if let Some(lost) =

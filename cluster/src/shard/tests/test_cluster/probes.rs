@@ -13,28 +13,28 @@ use std::time::Duration;
 
 impl TestCluster {
     /// The cluster's side of a running server's meta shard.
-    pub(in crate::shard::tests) fn meta_of(&self, server: usize) -> &Services {
+    pub(in crate::shard) fn meta_of(&self, server: usize) -> &Services {
         &self.meta_shard(server).meta_shard().expect("a server of a cluster").services
     }
 
     /// The same for the shard of the stream `S`.
-    pub(in crate::shard::tests) fn cluster_of(&self, server: usize) -> &Services {
+    pub(in crate::shard) fn cluster_of(&self, server: usize) -> &Services {
         &self.running(server).cluster.as_deref().expect("a server of a cluster").services
     }
 
     /// The replicas on that shard.
-    pub(in crate::shard::tests) fn replicas_of(&self, server: usize) -> &Replicas {
+    pub(in crate::shard) fn replicas_of(&self, server: usize) -> &Replicas {
         self.running(server).cluster.as_deref().expect("a cluster").state.assets.replicas()
     }
 
     /// The members of the meta group, as a server's meta shard knows them.
-    pub fn meta_members(&self, server: usize) -> &[PeerId] {
+    pub(crate) fn meta_members(&self, server: usize) -> &[PeerId] {
         let Services { shards, meta, groups, .. } = self.meta_of(server);
         shards.meta_members(meta, groups)
     }
 
     /// The replies that a request of the system account to the API gets within a second.
-    pub fn administer(&mut self, call: &str, body: &str) -> Vec<Value> {
+    pub(crate) fn administer(&mut self, call: &str, body: &str) -> Vec<Value> {
         let (server, reply) = (self.any(), format!("admin.{}", self.clients));
         let inbox = self.subscribe_as_system(server, &reply);
         self.publish_as_system(server, &format!("$JS.API.{call}"), &reply, body.as_bytes());
@@ -48,7 +48,7 @@ impl TestCluster {
     }
 
     /// From now on no server gets messages whose subjects contain one of these. Clients still do.
-    pub fn mute(&mut self, prefixes: &[&str]) {
+    pub(crate) fn mute(&mut self, prefixes: &[&str]) {
         self.drop_nothing();
         for server in 0..self.servers() {
             prefixes.iter().for_each(|prefix| self.drop_messages(prefix, Some(server)));
@@ -56,7 +56,7 @@ impl TestCluster {
     }
 
     /// The subjects that a server subscribes to, sorted; `of_system` chooses the account.
-    pub fn subjects_of(&self, server: usize, of_system: bool) -> Vec<String> {
+    pub(crate) fn subjects_of(&self, server: usize, of_system: bool) -> Vec<String> {
         let own = self.router.subscriptions.iter().filter(|found| {
             found.server == server
                 && matches!(found.to, To::Engine(..))
@@ -68,7 +68,7 @@ impl TestCluster {
     }
 
     /// Gives the account these limits on all running servers.
-    pub fn set_tiers(&mut self, tiers: &Tiers) {
+    pub(crate) fn set_tiers(&mut self, tiers: &Tiers) {
         let (name, limits) = (ACCOUNT.to_owned(), Some(tiers.clone()));
         let facts = AccountSpec {
             name,
@@ -81,7 +81,7 @@ impl TestCluster {
     }
 
     /// Runs the next job of a server, if it has one.
-    pub fn run_one_job(&mut self, server: usize) {
+    pub(crate) fn run_one_job(&mut self, server: usize) {
         let (shard, now) = (self.holder(server, "S"), self.now);
         if let Some(work) = self.member(server).next_job(now) {
             self.advance(server, super::Pending::Job(shard, work));
@@ -89,7 +89,7 @@ impl TestCluster {
     }
 
     /// Puts a server into lame duck mode, and tells the others as a real one does.
-    pub fn drain(&mut self, server: usize) {
+    pub(crate) fn drain(&mut self, server: usize) {
         self.drive_all(server, |member, now, out| _ = member.enter_lame_duck(now, out));
         let event = format!(r#"{{"name":"s{server}","id":"ID{server}"}}"#);
         self.publish_as_system(
@@ -102,7 +102,11 @@ impl TestCluster {
     }
 
     /// Calls the RAFT engine of the leader of a stream (`S`), a consumer (`S.c`) or the meta group (empty).
-    pub fn with_leader(&mut self, asset: &str, call: impl FnOnce(&mut Raft, Time, &mut Effects)) {
+    pub(crate) fn with_leader(
+        &mut self,
+        asset: &str,
+        call: impl FnOnce(&mut Raft, Time, &mut Effects),
+    ) {
         let server = self.leading(asset);
         let id = self.group_id(server, asset).expect("a group");
         self.inside(server, asset, |_, cx| {
@@ -113,7 +117,7 @@ impl TestCluster {
     }
 
     /// Has a leader commit these operations as one entry, unchecked, as another implementation might.
-    pub fn forge(&mut self, asset: &str, kind: EntryKind, operations: Vec<Bytes>) {
+    pub(crate) fn forge(&mut self, asset: &str, kind: EntryKind, operations: Vec<Bytes>) {
         let entries: Vec<Entry> = operations.into_iter().map(|data| Entry { kind, data }).collect();
         self.with_leader(asset, |raft, time, effects| {
             raft.propose(raft.hard_state().term, entries, time, effects).expect("it leads");

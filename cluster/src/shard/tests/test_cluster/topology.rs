@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 /// The configuration of one server.
 #[derive(Clone)]
-pub(in super::super) struct Profile {
+pub(crate) struct Profile {
     pub cluster: String,
     /// Every server also has its own name and that of its cluster as tags.
     pub tags: Vec<String>,
@@ -56,7 +56,7 @@ impl Default for Profile {
 
 impl Profile {
     /// The servers of the clusters `C0`, `C1`, … with these sizes.
-    pub fn clusters(sizes: &[usize]) -> Vec<Profile> {
+    pub(crate) fn clusters(sizes: &[usize]) -> Vec<Profile> {
         let cluster = |(number, size): (usize, &usize)| {
             vec![Profile { cluster: format!("C{number}"), ..Profile::default() }; *size]
         };
@@ -74,17 +74,17 @@ impl Profile {
 
 impl TestCluster {
     /// The clusters `C0`, `C1`, … with these sizes. Servers are numbered across them.
-    pub fn super_cluster(sizes: &[usize]) -> TestCluster {
+    pub(crate) fn super_cluster(sizes: &[usize]) -> TestCluster {
         TestCluster::of(Profile::clusters(sizes), Settings::default(), 0)
     }
 
     /// Three servers with the same configuration.
-    pub fn three_of(profile: Profile) -> TestCluster {
+    pub(crate) fn three_of(profile: Profile) -> TestCluster {
         TestCluster::of(vec![profile; 3], Settings::default(), 0)
     }
 
     /// Starts one more server in the cluster of the first; returns its number.
-    pub fn add_server(&mut self) -> usize {
+    pub(crate) fn add_server(&mut self) -> usize {
         let server = self.members.len();
         self.members.push(Vec::new());
         self.disks.push(SimDisk::new(self.starts));
@@ -94,7 +94,7 @@ impl TestCluster {
     }
 
     /// Gives the account other limits on all servers, as a reload does.
-    pub fn set_limits(&mut self, limits: AccountLimits) {
+    pub(crate) fn set_limits(&mut self, limits: AccountLimits) {
         for server in 0..self.servers() {
             self.profiles[server].limits = Some(limits);
             let (name, limits) = (ACCOUNT.to_owned(), self.profiles[server].account_limits());
@@ -112,12 +112,16 @@ impl TestCluster {
     }
 
     /// Loses messages whose subjects contain `part`, on their way to one server or to all.
-    pub fn drop_messages(&mut self, part: &str, to: Option<usize>) {
+    pub(crate) fn drop_messages(&mut self, part: &str, to: Option<usize>) {
         self.router.dropped.push((part.to_owned(), to));
     }
 
     /// Runs `steps` without the present subscriptions whose subjects begin with `prefix`.
-    pub fn without_subscriptions(&mut self, prefix: &str, steps: impl FnOnce(&mut TestCluster)) {
+    pub(crate) fn without_subscriptions(
+        &mut self,
+        prefix: &str,
+        steps: impl FnOnce(&mut TestCluster),
+    ) {
         let all = &mut self.router.subscriptions;
         let hidden: Vec<_> =
             all.extract_if(.., |found| found.subject.starts_with(prefix)).collect();
@@ -126,31 +130,37 @@ impl TestCluster {
     }
 
     /// Ends all losses of [`TestCluster::drop_messages`].
-    pub fn drop_nothing(&mut self) {
+    pub(crate) fn drop_nothing(&mut self) {
         self.router.dropped.clear();
     }
 
     /// A subscription of a client of the system account.
-    pub fn subscribe_as_system(&mut self, server: usize, subject: &str) -> usize {
+    pub(crate) fn subscribe_as_system(&mut self, server: usize, subject: &str) -> usize {
         let client = self.subscribe(server, subject);
         self.router.subscriptions.last_mut().expect("it was added").account = SYSTEM.to_owned();
         client
     }
 
     /// Publishes as a client of the system account.
-    pub fn publish_as_system(&mut self, server: usize, subject: &str, reply: &str, body: &[u8]) {
+    pub(crate) fn publish_as_system(
+        &mut self,
+        server: usize,
+        subject: &str,
+        reply: &str,
+        body: &[u8],
+    ) {
         self.publish_bytes(server, subject, reply, Bytes::copy_from_slice(body));
         let Sent { account, .. } = self.router.queue.back_mut().expect("the message");
         *account = SYSTEM.to_owned();
     }
 
     /// Ends the subscription of a client.
-    pub fn unsubscribe(&mut self, client: usize) {
+    pub(crate) fn unsubscribe(&mut self, client: usize) {
         self.router.subscriptions.retain(|found| found.to != To::Client(client));
     }
 
     /// The subjects that the servers themselves subscribe to, sorted.
-    pub fn server_subscriptions(&self) -> Vec<String> {
+    pub(crate) fn server_subscriptions(&self) -> Vec<String> {
         let own = self.router.subscriptions.iter().filter(|s| matches!(s.to, To::Engine(..)));
         let mut subjects: Vec<String> = own.map(|found| found.subject.clone()).collect();
         subjects.sort();
@@ -158,7 +168,7 @@ impl TestCluster {
     }
 
     /// Calls into the cluster layer of the shard that has a stream (`S`), a consumer (`S.c`) or the meta group (empty).
-    pub fn inside<T>(
+    pub(crate) fn inside<T>(
         &mut self,
         server: usize,
         asset: &str,
@@ -171,7 +181,7 @@ impl TestCluster {
     }
 
     /// The number of that shard.
-    pub fn shard_of(&self, server: usize, asset: &str) -> usize {
+    pub(crate) fn shard_of(&self, server: usize, asset: &str) -> usize {
         match asset.split('.').next().unwrap_or_default() {
             "" => META_SHARD,
             stream => self.holder(server, stream),
@@ -179,7 +189,7 @@ impl TestCluster {
     }
 
     /// Replaces all logs of the running servers by snapshots.
-    pub fn compact_logs(&mut self) {
+    pub(crate) fn compact_logs(&mut self) {
         for server in 0..self.servers() {
             self.drive_all(server, |member, now, out| {
                 let (cluster, mut cx) = member.split(now, out).expect("it is clustered");
@@ -192,7 +202,7 @@ impl TestCluster {
 
     /// The same for a stream or (`None`) the meta group, so that a member that is behind needs the snapshot: the
     /// files of a log keep their entries while those are few.
-    pub fn discard_log(&mut self, stream: Option<&str>) {
+    pub(crate) fn discard_log(&mut self, stream: Option<&str>) {
         let filler = "x".repeat(60_000);
         for _ in 0..6 {
             if let Some(stream) = stream {
@@ -207,7 +217,7 @@ impl TestCluster {
     }
 
     /// Has the leader of an asset or (`""`) of the meta group propose any bytes.
-    pub fn propose_bytes(&mut self, asset: &str, entry: &[u8]) {
+    pub(crate) fn propose_bytes(&mut self, asset: &str, entry: &[u8]) {
         let leader = if asset.is_empty() {
             self.meta_leader().expect("a leader")
         } else {
@@ -225,18 +235,18 @@ impl TestCluster {
     }
 
     /// The assignments that the meta leader has committed.
-    pub fn assignments(&self) -> &Assignments {
+    pub(crate) fn assignments(&self) -> &Assignments {
         self.meta_of(self.meta_leader().expect("a meta leader")).meta.assignments()
     }
 
     /// Commits an operation to the meta group, as a leader of another version would.
-    pub fn propose_to_meta(&mut self, op: &Op) {
+    pub(crate) fn propose_to_meta(&mut self, op: &Op) {
         self.publish_as_system(self.any(), "$NRG.P._meta_", "", &op.encode());
         self.run_for(std::time::Duration::ZERO);
     }
 
     /// The account as `/jsz` of one server shows it, with streams and consumers.
-    pub fn jsz(&mut self, server: usize) -> Value {
+    pub(crate) fn jsz(&mut self, server: usize) -> Value {
         let wanted = DetailOptions {
             accounts: true,
             streams: true,

@@ -35,7 +35,7 @@ use crate::util::time::{DateTime, Timestamp};
 pub(super) struct TestRandom(pub u64);
 
 impl TestRandom {
-    pub fn next(&mut self) -> u64 {
+    pub(super) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -43,7 +43,7 @@ impl TestRandom {
         z ^ (z >> 31)
     }
 
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
     }
 }
@@ -80,11 +80,11 @@ pub(super) struct Rig {
 }
 
 impl Rig {
-    pub fn new() -> Rig {
+    pub(super) fn new() -> Rig {
         Rig::with(|_| {})
     }
 
-    pub fn with(edit: impl FnOnce(&mut StreamConfig)) -> Rig {
+    pub(super) fn with(edit: impl FnOnce(&mut StreamConfig)) -> Rig {
         let mut config = StreamConfig {
             name: "S".into(),
             subjects: vec![">".into()].into(),
@@ -109,7 +109,7 @@ impl Rig {
     }
 
     /// As [`Rig::with`], with blocks of this size.
-    pub fn small(block_size: u64, edit: impl FnOnce(&mut StreamConfig)) -> Rig {
+    pub(super) fn small(block_size: u64, edit: impl FnOnce(&mut StreamConfig)) -> Rig {
         let mut rig = Rig::with(edit);
         rig.close_roughly();
         rig.disk = SimDisk::new(7);
@@ -120,7 +120,11 @@ impl Rig {
 
     /// Runs `work` on a stream in the clear, on a compressed one and on encrypted ones, with blocks
     /// of this size, or of the usual one for 0.
-    pub fn each(block_size: u64, edit: impl Fn(&mut StreamConfig), mut work: impl FnMut(&mut Rig)) {
+    pub(super) fn each(
+        block_size: u64,
+        edit: impl Fn(&mut StreamConfig),
+        mut work: impl FnMut(&mut Rig),
+    ) {
         for cipher in [None, Some(Cipher::ChaCha), Some(Cipher::Aes)] {
             for compression in [StoreCompression::None, StoreCompression::S2] {
                 let mut rig = Rig::with(|config| {
@@ -138,42 +142,42 @@ impl Rig {
     }
 
     /// Starts a new block.
-    pub fn roll(&mut self) {
+    pub(super) fn roll(&mut self) {
         self.store().roll().unwrap();
     }
 
     /// First and last sequence of every block with messages.
-    pub fn spans(&mut self) -> Vec<(u64, u64)> {
+    pub(super) fn spans(&mut self) -> Vec<(u64, u64)> {
         let blocks = self.store().blocks.iter().filter(|block| !block.is_empty());
         blocks.map(|block| (block.first.seq, block.last.seq)).collect()
     }
 
     /// Drops everything that is loaded.
-    pub fn unload(&mut self) {
+    pub(super) fn unload(&mut self) {
         self.store().flush().unwrap();
         self.store().blocks.iter_mut().for_each(super::block::Block::unload);
         self.store().windows.clear();
     }
 
     /// First sequences of the blocks that are loaded, and how many records were read by themselves.
-    pub fn loaded(&mut self) -> Vec<u64> {
+    pub(super) fn loaded(&mut self) -> Vec<u64> {
         let blocks = self.store().blocks.iter().filter(|block| block.loaded.is_some());
         blocks.map(|block| block.first.seq).collect()
     }
 
     /// Gives the store time until every block that is worth it is compacted and compressed.
-    pub fn maintenance(&mut self) {
+    pub(super) fn maintenance(&mut self) {
         self.tick_after(1.0);
         for _ in 0..4 {
             self.tick_after(130.0);
         }
     }
 
-    pub fn dir() -> PathBuf {
+    pub(super) fn dir() -> PathBuf {
         PathBuf::from("/jetstream/S")
     }
 
-    pub fn options(&self) -> FileStoreOptions {
+    pub(super) fn options(&self) -> FileStoreOptions {
         let created = DateTime::parse("2024-01-01T00:00:00Z").unwrap();
         let disk = Arc::new(self.disk.clone());
         let mut options =
@@ -184,7 +188,7 @@ impl Rig {
         options
     }
 
-    pub fn try_open(&mut self) -> Result<(), super::OpenError> {
+    pub(super) fn try_open(&mut self) -> Result<(), super::OpenError> {
         let mut options = self.options();
         if self.has_journal {
             options.disk = Arc::new(JournaledDisk::new(options.disk, "/jetstream".into()));
@@ -200,25 +204,25 @@ impl Rig {
         Ok(())
     }
 
-    pub fn open(&mut self) {
+    pub(super) fn open(&mut self) {
         self.try_open().unwrap();
     }
 
-    pub fn store(&mut self) -> &mut FileStore {
+    pub(super) fn store(&mut self) -> &mut FileStore {
         self.store.as_mut().unwrap()
     }
 
-    pub fn time(&self) -> Timestamp {
+    pub(super) fn time(&self) -> Timestamp {
         Timestamp::from_nanos(self.now)
     }
 
     /// Lets the clock go on by so many seconds.
-    pub fn wait(&mut self, seconds: f64) {
+    pub(super) fn wait(&mut self, seconds: f64) {
         self.now += (seconds * 1e9) as i64;
     }
 
     /// Lets the clock go on and gives the store its time.
-    pub fn tick_after(&mut self, seconds: f64) {
+    pub(super) fn tick_after(&mut self, seconds: f64) {
         self.wait(seconds);
         let now = self.time();
         self.store().tick(now).unwrap();
@@ -226,7 +230,7 @@ impl Rig {
     }
 
     /// Stops the store and opens it again.
-    pub fn reopen(&mut self) {
+    pub(super) fn reopen(&mut self) {
         let now = self.time();
         self.store().stop(now).unwrap();
         self.store = None;
@@ -234,19 +238,19 @@ impl Rig {
     }
 
     /// Forgets the store without stopping it: the process is killed, the machine goes on.
-    pub fn close_roughly(&mut self) {
+    pub(super) fn close_roughly(&mut self) {
         self.store = None;
     }
 
     /// Syncs, then kills the process.
-    pub fn kill_after_sync(&mut self) {
+    pub(super) fn kill_after_sync(&mut self) {
         self.store().sync().unwrap();
         self.close_roughly();
         self.open();
     }
 
     /// Kills the process with everything durable, and removes the index file.
-    pub fn lose_index(&mut self) {
+    pub(super) fn lose_index(&mut self) {
         self.store().sync().unwrap();
         self.close_roughly();
         self.disk.sync_all();
@@ -254,19 +258,19 @@ impl Rig {
         self.open();
     }
 
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub(super) fn file(&self, name: &str) -> PathBuf {
         Rig::dir().join("msgs").join(name)
     }
 
-    pub fn put(&mut self, subject: &str, payload: &str) -> u64 {
+    pub(super) fn put(&mut self, subject: &str, payload: &str) -> u64 {
         self.put_with(subject, "", payload)
     }
 
-    pub fn put_with(&mut self, subject: &str, header: &str, payload: &str) -> u64 {
+    pub(super) fn put_with(&mut self, subject: &str, header: &str, payload: &str) -> u64 {
         self.try_put(subject, header, payload).unwrap()
     }
 
-    pub fn try_put(
+    pub(super) fn try_put(
         &mut self,
         subject: &str,
         header: &str,
@@ -286,42 +290,45 @@ impl Rig {
         Ok(stored.sequence.get())
     }
 
-    pub fn put_many(&mut self, subject: &str, count: usize) {
+    pub(super) fn put_many(&mut self, subject: &str, count: usize) {
         for _ in 0..count {
             self.put(subject, "payload");
         }
     }
 
     /// Tries to store in a store that may be closed.
-    pub fn try_put_closed(&mut self, subject: &str) -> crate::store::error::StoreResult<u64> {
+    pub(super) fn try_put_closed(
+        &mut self,
+        subject: &str,
+    ) -> crate::store::error::StoreResult<u64> {
         let now = self.time();
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
         Ok(self.store().store_message(message, now)?.sequence.get())
     }
 
-    pub fn remove(&mut self, number: u64) -> bool {
+    pub(super) fn remove(&mut self, number: u64) -> bool {
         let removed = self.store().remove(seq(number)).unwrap();
         self.store().check_invariants();
         removed
     }
 
-    pub fn state(&mut self) -> StreamState {
+    pub(super) fn state(&mut self) -> StreamState {
         self.store().state()
     }
 
     /// Messages, first and last sequence.
-    pub fn shape(&mut self) -> (u64, u64, u64) {
+    pub(super) fn shape(&mut self) -> (u64, u64, u64) {
         let state = self.store().fast_state();
         (state.messages, state.first_seq.get(), state.last_seq.get())
     }
 
-    pub fn effects(&mut self) -> Vec<StoreEffect> {
+    pub(super) fn effects(&mut self) -> Vec<StoreEffect> {
         let store = self.store();
         std::iter::from_fn(|| store.poll_effect()).collect()
     }
 
     /// Every message that can be read, as (sequence, subject, header, payload).
-    pub fn all(&mut self) -> Vec<(u64, String, String, String)> {
+    pub(super) fn all(&mut self) -> Vec<(u64, String, String, String)> {
         let mut found = Vec::new();
         let mut start = 0;
         loop {
@@ -338,21 +345,21 @@ impl Rig {
         }
     }
 
-    pub fn sequences(&mut self) -> Vec<u64> {
+    pub(super) fn sequences(&mut self) -> Vec<u64> {
         self.all().into_iter().map(|(number, ..)| number).collect()
     }
 
     /// Names of the message directory that end like this.
-    pub fn files(&self, suffix: &str) -> Vec<String> {
+    pub(super) fn files(&self, suffix: &str) -> Vec<String> {
         let entries = self.disk.list(&Rig::dir().join("msgs")).unwrap();
         entries.into_iter().map(|e| e.name).filter(|name| name.ends_with(suffix)).collect()
     }
 
-    pub fn read_file(&self, name: &str) -> Vec<u8> {
+    pub(super) fn read_file(&self, name: &str) -> Vec<u8> {
         self.disk.read(&self.file(name)).unwrap()
     }
 
-    pub fn write_file(&self, name: &str, content: &[u8]) {
+    pub(super) fn write_file(&self, name: &str, content: &[u8]) {
         let file = self.disk.open(&self.file(name), OpenMode::CreateTruncate).unwrap();
         file.write_at(content, 0).unwrap();
         self.disk.sync_all();

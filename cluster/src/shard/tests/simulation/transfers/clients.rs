@@ -17,11 +17,11 @@ pub(super) struct Requests<T> {
 }
 
 impl<T: Clone> Requests<T> {
-    pub fn new(cluster: &mut TestCluster, prefix: String) -> Requests<T> {
+    pub(super) fn new(cluster: &mut TestCluster, prefix: String) -> Requests<T> {
         Requests { inbox: cluster.subscribe(0, &format!("{prefix}.*")), prefix, sent: Vec::new() }
     }
 
-    pub fn send(
+    pub(super) fn send(
         &mut self,
         cluster: &mut TestCluster,
         context: T,
@@ -37,7 +37,7 @@ impl<T: Clone> Requests<T> {
         self.sent.push(context);
     }
 
-    pub fn replies(&self, cluster: &mut TestCluster) -> Vec<(T, Incoming)> {
+    pub(super) fn replies(&self, cluster: &mut TestCluster) -> Vec<(T, Incoming)> {
         let number = |to: &str| to[self.prefix.len() + 1..].parse::<usize>().expect("a number");
         let replies = cluster.take_routed(self.inbox).into_iter();
         replies.map(|(to, reply)| (self.sent[number(&to)].clone(), reply)).collect()
@@ -53,7 +53,7 @@ pub(super) struct Producer {
 
 impl Producer {
     /// Creates the stream.
-    pub fn new(
+    pub(super) fn new(
         cluster: &mut TestCluster,
         stream: &'static str,
         retention: &str,
@@ -68,18 +68,18 @@ impl Producer {
     }
 
     /// Publishes without an id, so that no duplicate window hides a message that is copied twice.
-    pub fn publish(&mut self, cluster: &mut TestCluster) {
+    pub(super) fn publish(&mut self, cluster: &mut TestCluster) {
         let payload = format!("{}-{}", self.stream, self.requests.sent.len());
         self.requests.send(cluster, payload.clone(), self.stream, "", &payload);
     }
 
     /// Publishes a message that may have been published before.
-    pub fn publish_with_id(&mut self, cluster: &mut TestCluster, id: u64) {
+    pub(super) fn publish_with_id(&mut self, cluster: &mut TestCluster, id: u64) {
         let (payload, line) = (format!("id-{id}"), format!("Nats-Msg-Id: {id}"));
         self.requests.send(cluster, payload.clone(), self.stream, &line, &payload);
     }
 
-    pub fn acknowledged(&mut self, cluster: &mut TestCluster) -> &BTreeSet<String> {
+    pub(super) fn acknowledged(&mut self, cluster: &mut TestCluster) -> &BTreeSet<String> {
         for (payload, reply) in self.requests.replies(cluster) {
             if serde_json::from_slice(&reply.payload).is_ok_and(|ack: Value| ack["error"].is_null())
             {
@@ -90,7 +90,7 @@ impl Producer {
     }
 
     /// An error if an acknowledged message is not in `stored`. Panics if any is there twice.
-    pub fn check(
+    pub(super) fn check(
         &mut self,
         cluster: &mut TestCluster,
         stored: &BTreeMap<u64, String>,
@@ -121,7 +121,12 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Creates the consumer; with 0 `replicas` it has those of its stream.
-    pub fn new(cluster: &mut TestCluster, stream: &str, name: &str, replicas: u64) -> Worker {
+    pub(super) fn new(
+        cluster: &mut TestCluster,
+        stream: &str,
+        name: &str,
+        replicas: u64,
+    ) -> Worker {
         let config =
             json!({ "ack_policy": "explicit", "ack_wait": SECOND, "num_replicas": replicas });
         assert_eq!(error_code(&cluster.try_consumer(stream, durable(name, config))), 0);
@@ -135,11 +140,11 @@ impl Worker {
     }
 
     /// The payloads by sequence.
-    pub fn delivered(&self) -> &BTreeMap<u64, String> {
+    pub(super) fn delivered(&self) -> &BTreeMap<u64, String> {
         &self.delivered
     }
 
-    pub fn act(&mut self, cluster: &mut TestCluster) {
+    pub(super) fn act(&mut self, cluster: &mut TestCluster) {
         for (request, reply) in self.requests.replies(cluster) {
             match request {
                 WorkerRequest::Ack(sequence) => {

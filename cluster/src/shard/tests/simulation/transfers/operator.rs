@@ -45,7 +45,7 @@ fn request(cluster: &mut TestCluster, call: &str, body: &str) {
 }
 
 impl Operator {
-    pub fn new(mut random: Random) -> Operator {
+    pub(super) fn new(mut random: Random) -> Operator {
         Operator {
             step_down_every: pick(&mut random, &[2, 10, 100]),
             resize_every: pick(&mut random, &[10, 25, 300]),
@@ -54,7 +54,7 @@ impl Operator {
         }
     }
 
-    pub fn act(&mut self, cluster: &mut TestCluster) {
+    pub(super) fn act(&mut self, cluster: &mut TestCluster) {
         let [steps_down, resizes, crashes] =
             [self.step_down_every, self.resize_every, self.crash_every]
                 .map(|rounds| self.random.below(rounds) == 0);

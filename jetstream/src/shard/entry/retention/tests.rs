@@ -1,7 +1,5 @@
-//! Streams that keep messages only as long as consumers need them.
-
-use super::test_server::{TestServer, both};
-use super::*;
+use crate::shard::tests::test_server::{TestServer, both};
+use crate::shard::tests::*;
 use serde_json::json;
 
 #[test]

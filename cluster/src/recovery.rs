@@ -1,7 +1,7 @@
 //! What every start does first with its store directory, also that of a single server.
 
-use super::replica::disk_reserve;
 use crate::raft::storage::StoredLogs;
+use crate::shard::remove_disk_reserve;
 use jetstream::disk::{Replayed, sync_store_dir};
 use jetstream::shard::Level;
 use std::io;
@@ -14,7 +14,7 @@ use std::io;
 pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
     // Recovery may need the space.
     for dir in logs.dirs().map_err(io::Error::other)? {
-        disk_reserve::remove_file(&*logs.disk, &dir);
+        remove_disk_reserve(&*logs.disk, &dir);
     }
     let Some(journal) = logs.disk.journal() else {
         return sync_store_dir(&*logs.disk, &logs.store_dir).map(|()| Vec::new());

@@ -1,9 +1,32 @@
-//! What is there again after a restart.
-
-use super::test_server::TestServer;
-use super::*;
+use crate::shard::tests::deletion::{crowded, global};
+use crate::shard::tests::test_server::TestServer;
+use crate::shard::tests::*;
 use crate::store::file::encryption::Cipher;
 use serde_json::json;
+
+#[test]
+fn a_message_waits_until_its_stream_has_all_its_consumers() {
+    let disk = Arc::new(SimDisk::new(1));
+    let mut bench = crowded(&disk);
+    bench.create("i", r#","subjects":["i.*"],"retention":"interest""#);
+    for number in 0..40 {
+        bench.consumer(
+            "i",
+            &format!("c{number:02}"),
+            &format!(r#","filter_subject":"i.{number}""#),
+        );
+    }
+    let Bench { engine, world, now, .. } = &mut bench;
+    engine.remove_account("$G", *now, world);
+    let opened = engine.account_opener(&global()).expect("it is gone").open(*now);
+    engine.apply_opened_account(global(), true, Some(opened), *now, world);
+    assert!(engine.recover_account_step("$G", *now, world));
+    assert_eq!(engine.streams.consumer_count(), 32, "the last consumer is not there");
+    assert_eq!(bench.request_in("$G", "i.39", "", "x"), [] as [String; 0]);
+    while bench.engine.recover_account_step("$G", bench.now, &mut bench.world) {}
+    bench.engine.end_recovery("$G");
+    assert_eq!(bench.api("STREAM.INFO.i", "")["state"]["messages"], 1);
+}
 
 #[test]
 fn streams_and_consumers_are_what_they_were() {
@@ -286,7 +309,7 @@ fn consumers_without_a_time_are_as_old_as_the_start() {
     server.consumer("TEST", json!({"durable_name": "C"}));
     server.down_while(|disk| {
         let dir = "/js/$G/streams/TEST/obs/C";
-        super::offline::edit(disk, dir, "TEST/C", |meta| {
+        crate::shard::tests::offline::edit(disk, dir, "TEST/C", |meta| {
             meta["Created"] = json!("0001-01-01T00:00:00Z");
         });
     });

@@ -1,0 +1,96 @@
+//! The logs of RAFT groups that have failed, and when to open them again.
+//!
+//! Invariant: a log counts as failed until it has been open for [`RECOVERED_AFTER`] without another
+//! failure. Only the first failure of such a series is logged.
+
+use crate::raft::Time;
+use jetstream::shard::{GroupId, Host, Level};
+use std::collections::BTreeMap;
+
+/// How long a group whose disk was full waits before it opens its log again.
+const REOPEN_AFTER: Time = Time::from_secs(2);
+/// How long a log that was opened again must work before it counts as recovered. That is enough to
+/// hear from a leader, and to fail again at its entries.
+const RECOVERED_AFTER: Time = Time::from_secs(3);
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct FailedLogs {
+    /// Each with the time since which it is open again.
+    failed: BTreeMap<GroupId, Option<Time>>,
+    reopen_at: BTreeMap<GroupId, Time>,
+}
+
+impl FailedLogs {
+    pub(super) fn contains(&self, id: GroupId) -> bool {
+        self.failed.contains_key(&id)
+    }
+
+    /// Records a failure that may pass, such as a full disk.
+    pub(super) fn retry_later(&mut self, id: GroupId, text: &str, now: Time, out: &mut dyn Host) {
+        if self.failed.insert(id, None).is_none() {
+            out.log(Level::Error, text);
+        }
+        self.reopen_at.insert(id, now + REOPEN_AFTER);
+    }
+
+    /// Records a failure that stays.
+    pub(super) fn give_up(&mut self, id: GroupId) {
+        self.failed.insert(id, None);
+    }
+
+    pub(super) fn opened(&mut self, id: GroupId, now: Time) {
+        self.failed.entry(id).and_modify(|opened| *opened = Some(now));
+    }
+
+    /// Forgets a group that is left. Returns whether its log was waiting to be opened again.
+    pub(super) fn forget(&mut self, id: GroupId) -> bool {
+        self.failed.remove(&id);
+        self.reopen_at.remove(&id).is_some()
+    }
+
+    /// Takes the logs that have worked for long enough.
+    pub(super) fn take_recovered(&mut self, now: Time) -> Vec<GroupId> {
+        take_where(&mut self.failed, |opened| opened.is_some_and(|at| at + RECOVERED_AFTER <= now))
+    }
+
+    /// Takes the logs that are to be opened again now.
+    pub(super) fn take_due(&mut self, now: Time) -> Vec<GroupId> {
+        take_where(&mut self.reopen_at, |at| *at <= now)
+    }
+}
+
+fn take_where<T>(all: &mut BTreeMap<GroupId, T>, is_taken: impl Fn(&T) -> bool) -> Vec<GroupId> {
+    let taken: Vec<_> = all.iter().filter(|(_, it)| is_taken(it)).map(|(id, _)| *id).collect();
+    all.retain(|_, it| !is_taken(it));
+    taken
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::{Recorder, ms};
+
+    #[test]
+    fn a_log_that_fails_again_soon_is_logged_once_and_has_not_recovered() {
+        let (mut logs, mut out, id) = (FailedLogs::default(), Recorder::default(), GroupId::new(1));
+        logs.retry_later(id, "first", ms(0), &mut out);
+        assert_eq!([logs.take_due(ms(1_999)), logs.take_due(ms(2_000))], [vec![], vec![id]]);
+        logs.opened(id, ms(2_000));
+        logs.retry_later(id, "second", ms(4_000), &mut out);
+        assert!(logs.take_recovered(ms(6_000)).is_empty());
+        logs.opened(id, ms(6_000));
+        assert!(logs.take_recovered(ms(8_999)).is_empty() && logs.contains(id));
+        assert_eq!(logs.take_recovered(ms(9_000)), [id]);
+        logs.retry_later(id, "third", ms(9_000), &mut out);
+        assert_eq!(out.log, ["first", "third"]);
+    }
+
+    #[test]
+    fn a_failure_that_stays_is_not_retried() {
+        let (mut logs, id) = (FailedLogs::default(), GroupId::new(1));
+        logs.give_up(id);
+        assert!(logs.take_due(Time::MAX).is_empty() && logs.contains(id));
+        assert!(!logs.forget(id) && !logs.contains(id));
+    }
+}

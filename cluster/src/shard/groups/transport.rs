@@ -1,0 +1,345 @@
+//! The messages of one RAFT group, as NATS messages under subjects that name the group.
+//!
+//! Invariant: they leave in their order, also behind a large append entry that a job encodes. Only
+//! a leader is subscribed to proposals.
+
+use crate::raft::types::{
+    AppendEntryResponse, Extension, Inbox, PeerId, Record, VoteRequest, VoteResponse,
+};
+use crate::raft::wire::{EXTENSION_LEN, WireError};
+use crate::raft::{Incoming, Outgoing, Raft, Time};
+use bytes::Bytes;
+use jetstream::shard::{GroupId, Host, Outgoing as Message, Target};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Bytes of entries from which on a job encodes their append entry. Copying 10 MB to fresh memory takes about 7 ms.
+pub(crate) const LARGE_RECORD_BYTES: usize = if cfg!(test) { 4 << 10 } else { 2 << 20 };
+/// How long messages wait for that job before the group's next step sends them. All threads may be waiting for the disk, and
+/// followers that miss heartbeats elect another leader.
+const LONGEST_HOLD: Time = Time::from_millis(100);
+/// The most large append entries of a group that wait for jobs. A catch-up reads them as fast as it can.
+const MAX_HELD_RECORDS: usize = 2;
+/// The subjects of every member: vote requests and append entries.
+const MEMBER_KINDS: [&str; 2] = ["V", "AE"];
+/// Those of the leader: proposals and removals of peers.
+const LEADER_KINDS: [&str; 2] = ["P", "RP"];
+
+/// See the module.
+pub(super) struct Transport {
+    id: GroupId,
+    name: String,
+    account: Arc<str>,
+    leads: bool,
+    entries_subject: String,
+    /// A large append entry that a job encodes, and the messages that must not overtake it.
+    unsent: VecDeque<Outgoing>,
+    /// See [`LONGEST_HOLD`].
+    held_until: Time,
+}
+
+impl Transport {
+    /// Subscribes as a follower of the group `name`.
+    pub(super) fn new(
+        id: GroupId,
+        name: String,
+        account: Arc<str>,
+        out: &mut dyn Host,
+    ) -> Transport {
+        let (entries_subject, unsent) = (format!("$NRG.AE.{name}"), VecDeque::new());
+        let held_until = Time::ZERO;
+        let new =
+            Transport { id, name, account, leads: false, entries_subject, unsent, held_until };
+        new.subscribe_to(&MEMBER_KINDS, out);
+        new
+    }
+
+    /// The group's name.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The account that carries the messages.
+    pub(super) fn account(&self) -> &Arc<str> {
+        &self.account
+    }
+
+    fn subject(&self, kind: &str) -> String {
+        format!("$NRG.{kind}.{}", self.name)
+    }
+
+    fn subscribe_to(&self, kinds: &[&str], out: &mut dyn Host) {
+        kinds.iter().for_each(|kind| self.subscribe(&Inbox(self.subject(kind).into()), out));
+    }
+
+    pub(super) fn subscribe(&self, inbox: &Inbox, out: &mut dyn Host) {
+        let subject = String::from_utf8_lossy(&inbox.0);
+        out.subscribe(&self.account, self.id.client(), &subject, None, Target::Group(self.id));
+    }
+
+    pub(super) fn unsubscribe(&self, inbox: &Inbox, out: &mut dyn Host) {
+        out.unsubscribe(&self.account, &String::from_utf8_lossy(&inbox.0), Target::Group(self.id));
+    }
+
+    pub(super) fn set_leads(&mut self, leads: bool, out: &mut dyn Host) {
+        self.leads = leads;
+        let change = if leads { Transport::subscribe } else { Transport::unsubscribe };
+        LEADER_KINDS.iter().for_each(|kind| change(self, &Inbox(self.subject(kind).into()), out));
+    }
+
+    /// Moves to another account. The engine must subscribe to its inboxes again.
+    pub(super) fn move_to(&mut self, account: &str, out: &mut dyn Host) {
+        out.unsubscribe_all(Target::Group(self.id));
+        self.account = account.into();
+        self.subscribe_to(&MEMBER_KINDS, out);
+        self.subscribe_to(if self.leads { &LEADER_KINDS } else { &[] }, out);
+    }
+
+    /// Sends a message, unless it is large or waits behind a large one. Returns a record that a job
+    /// must encode now, for [`Transport::send_encoded`].
+    pub(super) fn send(
+        &mut self,
+        message: Outgoing,
+        now: Time,
+        out: &mut dyn Host,
+    ) -> Option<Arc<Record>> {
+        let mut to_encode = None;
+        if self.unsent.is_empty() {
+            let Some(record) = large_record(&message) else {
+                self.send_now(&message, out);
+                return None;
+            };
+            (to_encode, self.held_until) = (Some(record.clone()), now + LONGEST_HOLD);
+        }
+        self.unsent.push_back(message);
+        to_encode
+    }
+
+    /// Sends a large append entry, and the messages that have waited for it. Returns the next record
+    /// to encode.
+    pub(super) fn send_encoded(
+        &mut self,
+        record: &Arc<Record>,
+        payload_crlf: Option<Bytes>,
+        now: Time,
+        out: &mut dyn Host,
+    ) -> Option<Arc<Record>> {
+        // A step may have sent it meanwhile.
+        let Outgoing::AppendEntry { to, record: first, reply } = self.unsent.front()? else {
+            return None;
+        };
+        if !Arc::ptr_eq(first, record) {
+            return None;
+        }
+        if let Some(payload_crlf) = payload_crlf {
+            let to = to.as_ref().map_or(self.entries_subject.as_bytes(), |to| &to.0);
+            out.send_shared(&self.account, self.id.client(), to, &reply.0, &payload_crlf);
+        }
+        let rest = std::mem::take(&mut self.unsent).into_iter().skip(1);
+        rest.fold(None, |next, message| self.send(message, now, out).or(next))
+    }
+
+    /// Whether the step must send the held messages itself, because jobs do not keep up.
+    pub(super) fn holds_too_much(&self, now: Time) -> bool {
+        !self.unsent.is_empty()
+            && (now >= self.held_until
+                || self.unsent.iter().filter_map(large_record).count() > MAX_HELD_RECORDS)
+    }
+
+    /// Sends the held messages without waiting for a job.
+    pub(super) fn send_held(&mut self, out: &mut dyn Host) {
+        std::mem::take(&mut self.unsent).iter().for_each(|message| self.send_now(message, out));
+    }
+
+    fn send_now(&self, message: &Outgoing, out: &mut dyn Host) {
+        let none = Bytes::new();
+        let mut deliver = |to: &[u8], reply: &Bytes, payload: &[u8]| {
+            let message = Message { reply, ..Message::plain(to, payload) };
+            out.send(&self.account, self.id.client(), message);
+        };
+        match message {
+            Outgoing::VoteRequest { request, reply } => {
+                deliver(self.subject("V").as_bytes(), &reply.0, &request.encode());
+            }
+            Outgoing::VoteResponse { to, response } => deliver(&to.0, &none, &response.encode()),
+            Outgoing::AppendEntry { to, record, reply } => {
+                // One that is too long to be written down was not taken into the log either.
+                let Ok(bytes) = record.bytes() else { return };
+                match to {
+                    Some(to) => deliver(&to.0, &reply.0, bytes),
+                    None => deliver(self.entries_subject.as_bytes(), &reply.0, bytes),
+                }
+            }
+            Outgoing::AppendEntryResponse { to, response, reply } => {
+                let reply = reply.as_ref().map_or(&none, |reply| &reply.0);
+                deliver(&to.0, reply, &response.encode());
+            }
+            Outgoing::Taken(to) => deliver(&to.0, &none, b""),
+            Outgoing::Extension { to, message, reply } => match to {
+                Some(to) => deliver(&to.0, &reply.0, &message.encode()),
+                None => deliver(self.subject("V").as_bytes(), &reply.0, &message.encode()),
+            },
+        }
+    }
+
+    /// Decodes a message; `None` for a subject that the group does not know any more.
+    pub(super) fn read(
+        &self,
+        raft: &Raft,
+        to: &Bytes,
+        reply: &Bytes,
+        payload: &Bytes,
+    ) -> Result<Option<Incoming>, WireError> {
+        let reply = (!reply.is_empty()).then(|| Inbox(reply.clone()));
+        let is_of = |kind: &str| {
+            let name =
+                to.strip_prefix(b"$NRG.").and_then(|rest| rest.strip_prefix(kind.as_bytes()));
+            name.and_then(|rest| rest.strip_prefix(b".")) == Some(self.name.as_bytes())
+        };
+        let is_inbox = || [raft.vote_inbox(), raft.append_inbox()].iter().any(|it| it.0 == to);
+        Ok(Some(if payload.len() == EXTENSION_LEN && (is_of("V") || is_inbox()) {
+            let Some(reply) = reply else { return Ok(None) };
+            Incoming::Extension { message: Extension::decode(payload)?, reply, shard: None }
+        } else if is_of("AE") {
+            Incoming::AppendEntry {
+                record: Arc::new(Record::decode(payload.clone())?),
+                reply,
+                by: None,
+            }
+        } else if *to == raft.append_inbox().0 {
+            let response = AppendEntryResponse::decode(payload)?;
+            Incoming::AppendEntryResponse { response, reply }
+        } else if is_of("V") {
+            let Some(reply) = reply else { return Ok(None) };
+            Incoming::VoteRequest { request: VoteRequest::decode(payload)?, reply }
+        } else if *to == raft.vote_inbox().0 {
+            Incoming::VoteResponse(VoteResponse::decode(payload)?)
+        } else if to.starts_with(b"$NRG.CR.") {
+            let (record, by) =
+                (Arc::new(Record::decode(payload.clone())?), Some(Inbox(to.clone())));
+            Incoming::AppendEntry { record, reply, by }
+        } else if is_of("P") {
+            Incoming::Proposal { data: payload.clone(), reply }
+        } else if is_of("RP") {
+            let Ok(peer) = <[u8; 8]>::try_from(&**payload) else { return Ok(None) };
+            Incoming::Removal(PeerId(peer))
+        } else {
+            return Ok(None);
+        }))
+    }
+}
+
+fn large_record(message: &Outgoing) -> Option<&Arc<Record>> {
+    let Outgoing::AppendEntry { record, .. } = message else { return None };
+    let size: usize = record.entry.entries.iter().map(|entry| entry.data.len()).sum();
+    (size >= LARGE_RECORD_BYTES).then_some(record)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::groups::transport::LARGE_RECORD_BYTES;
+    use crate::shard::tests::fixtures::Recorder;
+    use crate::shard::tests::test_cluster::TestCluster;
+
+    use serde_json::json;
+    use std::time::Duration;
+
+    #[test]
+    fn only_a_leader_takes_proposals_in_whichever_account() {
+        let out = &mut Recorder::default();
+        let mut transport = Transport::new(GroupId::new(1), "g".to_owned(), "SYS".into(), out);
+        assert_eq!(out.subscriptions, ["SYS $NRG.V.g", "SYS $NRG.AE.g"]);
+        transport.set_leads(true, out);
+        transport.move_to("A", out);
+        assert_eq!(out.subscriptions, ["A $NRG.V.g", "A $NRG.AE.g", "A $NRG.P.g", "A $NRG.RP.g"]);
+        transport.set_leads(false, out);
+        transport.move_to("SYS", out);
+        assert_eq!(out.subscriptions, ["SYS $NRG.V.g", "SYS $NRG.AE.g"]);
+    }
+
+    #[test]
+    fn a_job_encodes_a_large_append_entry() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let (leader, stream_replicas, shares) =
+            (cluster.leader_of("S"), cluster.large_copies(), cluster.large_shares());
+        let large = "x".repeat(LARGE_RECORD_BYTES);
+        cluster.saturated = Some(leader);
+        cluster.publish(leader, "s.a", "", "", &large);
+        cluster.run_for(Duration::from_millis(10));
+        cluster.publish(leader, "s.a", "", "", "small");
+        cluster.run_for(Duration::from_millis(10));
+        cluster.saturated = None;
+        assert_eq!(cluster.send("s.a", "", "last")["seq"], 3);
+        assert_eq!(cluster.content("S").len(), 3);
+        assert_eq!((cluster.large_copies(), cluster.large_shares()), (stream_replicas, shares + 1));
+    }
+
+    #[test]
+    fn a_leader_without_a_free_thread_sends_a_large_entry_with_its_next_heartbeat() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
+        cluster.saturated = Some(leader);
+        cluster.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
+        cluster.run_for(Duration::from_secs(2));
+        assert_eq!(cluster.large_copies(), before + 1);
+        cluster.saturated = None;
+        assert_eq!(cluster.send("s.a", "", "last")["seq"], 2);
+        assert_eq!(cluster.leader_of("S"), leader);
+    }
+
+    #[test]
+    fn no_more_than_two_large_entries_wait_for_jobs() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
+        cluster.saturated = Some(leader);
+        // Large enough, also when compressed, to be proposed while others are in flight.
+        let large: String =
+            (0..20_000_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_string()).collect();
+        for sent in [0, 0, 3] {
+            cluster.publish(leader, "s.a", "", "", &large);
+            cluster.settle_until(|_| false);
+            assert_eq!(cluster.large_copies(), before + sent);
+        }
+        cluster.saturated = None;
+        assert_eq!(cluster.send("s.a", "", "last")["seq"], 4);
+    }
+
+    /// Followers would see a gap, and ask for a catch-up.
+    #[test]
+    fn no_message_of_a_group_overtakes_its_large_entry() {
+        let mut servers = TestCluster::with_stream(json!({}));
+        let leader = servers.leader_of("S");
+        let entries = servers
+            .subscribe_as_system(0, &format!("$NRG.AE.{}", servers.assignment("S").group.name));
+        servers.saturated = Some(leader);
+        servers.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
+        servers.run_for(Duration::from_millis(10));
+        servers.inside(leader, "S", |cluster, cx| {
+            let id = *cluster.assets.replicas().groups().first().expect("the stream's group");
+            cx.groups.step_down(id, None, cx.time, cx.out);
+        });
+        servers.run_for(Duration::from_millis(10));
+        assert_eq!(servers.take(entries).len(), 0);
+        servers.saturated = None;
+        servers.member(leader);
+        servers.run_for(Duration::from_millis(10));
+        let sent = servers.take(entries);
+        let is_large: Vec<_> =
+            sent.iter().map(|it| it.payload.len() >= LARGE_RECORD_BYTES).collect();
+        assert!(is_large.starts_with(&[true, false]), "{is_large:?}");
+    }
+
+    #[test]
+    fn a_server_that_leaves_a_group_sends_the_messages_it_holds() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());
+        cluster.saturated = Some(leader);
+        cluster.publish(leader, "s.a", "", "", &"x".repeat(LARGE_RECORD_BYTES));
+        cluster.run_for(Duration::from_millis(10));
+        assert_eq!(cluster.large_copies(), before);
+        cluster.publish(leader, "$JS.API.STREAM.DELETE.S", "deleted", "", "");
+        cluster.run_for(Duration::from_millis(10));
+        assert_eq!(cluster.large_copies(), before + 1);
+    }
+}

@@ -1,0 +1,228 @@
+//! The work of a shard's RAFT groups that waits for another thread, and the order in which threads
+//! get it. The logs of groups that write at the same time share their syncs.
+//!
+//! Invariant: no log is opened in a directory that is still to be removed, and no directory is
+//! removed while a thread has its log.
+
+use super::job::{GroupWork, Opening};
+use crate::raft::storage::LogJob;
+use crate::raft::types::Record;
+use jetstream::disk::SharedDisk;
+use jetstream::shard::GroupId;
+use std::collections::{BTreeMap, VecDeque};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// How many jobs of open logs go ahead of each opening. A new group soon needs several such jobs for its election. If logs
+/// were opened faster than those are done, the votes of all groups would wait behind thousands of them.
+const LONE_JOBS_PER_OPENING: u8 = 15;
+/// The most jobs of logs that one thread runs together. It bounds what one commit of the journal holds in memory.
+const MAX_SHARED_JOBS: usize = 256;
+/// The logs that may wait for the disk before elections and transfers slow down.
+const MAX_BACKLOG: usize = 128;
+
+/// Begins the next job of a group's log, if it has one.
+type Begin<'a> = dyn FnMut(GroupId) -> Option<LogJob> + 'a;
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct WorkQueue {
+    /// Groups whose logs have something to write or read.
+    logs: VecDeque<GroupId>,
+    /// Jobs that wait for their own files. Each gets a thread, so that shared syncs do not wait behind them.
+    lone_jobs: VecDeque<(GroupId, LogJob)>,
+    /// The jobs of logs that have begun and not finished.
+    open_jobs: usize,
+    /// See [`WorkQueue::next`].
+    shared_first: bool,
+    /// See [`LONE_JOBS_PER_OPENING`].
+    lone_turn: u8,
+    /// See [`WorkQueue::gives_way`].
+    jobs_ahead: u8,
+    openings: VecDeque<Opening>,
+    /// Openings that wait for all others.
+    late_openings: VecDeque<Opening>,
+    /// Openings that wait for the removal of an earlier log: a server can leave a group and join it again at once.
+    postponed: Vec<Opening>,
+    /// The first of each group's unsent messages.
+    large_records: VecDeque<(GroupId, Arc<Record>)>,
+    /// Directories of groups that were left while another thread had their files.
+    leaving: BTreeMap<GroupId, (SharedDisk, PathBuf)>,
+    removals: VecDeque<(SharedDisk, PathBuf)>,
+    /// Directories that jobs are removing.
+    removing: Vec<PathBuf>,
+}
+
+impl WorkQueue {
+    pub(crate) fn push_log(&mut self, id: GroupId) {
+        self.logs.push_back(id);
+    }
+
+    pub(crate) fn end_log_jobs(&mut self, count: usize) {
+        self.open_jobs -= count;
+    }
+
+    /// Takes the jobs of logs that have begun, and that no thread has yet.
+    pub(crate) fn take_lone_jobs(&mut self) -> VecDeque<(GroupId, LogJob)> {
+        std::mem::take(&mut self.lone_jobs)
+    }
+
+    pub(crate) fn push_opening(&mut self, opening: Opening) {
+        let doomed = self.leaving.values().chain(&self.removals).map(|(_, dir)| dir);
+        if doomed.chain(&self.removing).any(|dir| *dir == opening.options().dir) {
+            self.postponed.push(opening);
+        } else if opening.is_of_restarted_consumer() {
+            self.late_openings.push_back(opening);
+        } else {
+            self.openings.push_back(opening);
+        }
+    }
+
+    /// Queues the opening of a log that has failed, and whose group is not left.
+    pub(crate) fn push_reopening(&mut self, opening: Opening) {
+        self.openings.push_back(opening);
+    }
+
+    /// Drops a group's opening if it waits for a removal. Returns whether it did.
+    pub(crate) fn cancel_opening(&mut self, id: GroupId) -> bool {
+        self.postponed.extract_if(.., |opening| opening.id() == id).count() > 0
+    }
+
+    pub(crate) fn push_record(&mut self, id: GroupId, to_encode: Option<Arc<Record>>) {
+        self.large_records.extend(to_encode.map(|record| (id, record)));
+    }
+
+    pub(crate) fn cancel_records(&mut self, id: GroupId) {
+        self.large_records.retain(|(other, _)| *other != id);
+    }
+
+    pub(crate) fn remove_dir(&mut self, disk: SharedDisk, dir: PathBuf) {
+        self.removals.push_back((disk, dir));
+    }
+
+    /// Removes the directory of a group's log after [`WorkQueue::returned`].
+    pub(crate) fn remove_dir_when_returned(&mut self, id: GroupId, disk: SharedDisk, dir: PathBuf) {
+        self.leaving.insert(id, (disk, dir));
+    }
+
+    /// What another thread had of a group that was left has come back.
+    pub(crate) fn returned(&mut self, id: GroupId) {
+        self.removals.extend(self.leaving.remove(&id));
+    }
+
+    pub(crate) fn removed(&mut self, dir: &Path) {
+        if let Some(at) = self.removing.iter().position(|other| other == dir) {
+            self.removing.swap_remove(at);
+        }
+        std::mem::take(&mut self.postponed).into_iter().for_each(|it| self.push_opening(it));
+    }
+
+    /// Whether so many logs wait for the disk that further elections would only time out.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.logs.len() + self.open_jobs > MAX_BACKLOG
+    }
+
+    /// Whether [`WorkQueue::next`] has something.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.logs.is_empty()
+            || !self.lone_jobs.is_empty()
+            || !self.openings.is_empty()
+            || !self.late_openings.is_empty()
+            || !self.large_records.is_empty()
+            || !self.removals.is_empty()
+    }
+
+    /// The next work for another thread. Writes that share a sync take turns with all other work, so that neither
+    /// waits for a long queue of the other.
+    pub(crate) fn next(&mut self, begin: &mut Begin<'_>) -> Option<GroupWork> {
+        self.shared_first = !self.shared_first;
+        if self.shared_first {
+            self.shared_work(begin).or_else(|| self.lone_work())
+        } else {
+            self.lone_work().or_else(|| self.shared_work(begin)).or_else(|| self.lone_work())
+        }
+    }
+
+    /// Whether a waiting job of the engine goes ahead of the groups' work, as every fourth one does. A server that is
+    /// short of processor time always has a log to write.
+    pub(crate) fn gives_way(&mut self) -> bool {
+        self.jobs_ahead = (self.jobs_ahead + 1) % 4;
+        self.jobs_ahead == 0
+    }
+
+    fn lone_work(&mut self) -> Option<GroupWork> {
+        self.lone_turn = (self.lone_turn + 1) % (LONE_JOBS_PER_OPENING + 1);
+        if let Some((id, record)) = self.large_records.pop_front() {
+            Some(GroupWork::Encode { id, record, payload_crlf: None })
+        } else if (self.lone_turn == 0 || self.lone_jobs.is_empty())
+            && let Some(opening) =
+                self.openings.pop_front().or_else(|| self.late_openings.pop_front())
+        {
+            Some(GroupWork::Open(Box::new(opening)))
+        } else if let Some(job) = self.lone_jobs.pop_front() {
+            Some(GroupWork::Logs(vec![job]))
+        } else {
+            let (disk, dir) = self.removals.pop_front()?;
+            self.removing.push(dir.clone());
+            Some(GroupWork::Remove(disk, dir))
+        }
+    }
+
+    /// Begins the jobs of logs that have work, and returns those that share a sync.
+    fn shared_work(&mut self, begin: &mut Begin<'_>) -> Option<GroupWork> {
+        let mut jobs = Vec::new();
+        while jobs.len() < MAX_SHARED_JOBS
+            && let Some(id) = self.logs.pop_front()
+        {
+            let Some(job) = begin(id) else { continue };
+            self.open_jobs += 1;
+            if job.shares_syncs() {
+                jobs.push((id, job))
+            } else {
+                self.lone_jobs.push_back((id, job))
+            }
+        }
+        (!jobs.is_empty()).then_some(GroupWork::Logs(jobs))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::fixtures::log_options;
+    use jetstream::util::time::Timestamp;
+
+    /// Takes all work, without finishing any.
+    fn take_all(queue: &mut WorkQueue) -> Vec<String> {
+        let describe = |work| match work {
+            GroupWork::Open(opening) => format!("open {}", opening.name()),
+            GroupWork::Remove(_, dir) => format!("remove {}", dir.display()),
+            _ => unreachable!("no log has work"),
+        };
+        std::iter::from_fn(|| queue.next(&mut |_| None)).map(describe).collect()
+    }
+
+    #[test]
+    fn a_log_is_opened_again_only_when_it_has_returned_and_its_directory_is_gone() {
+        let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
+        queue.remove_dir_when_returned(left, options.disk.clone(), options.dir.clone());
+        queue.push_opening(Opening::new(GroupId::new(2), options, Timestamp::ZERO));
+        queue.push_opening(Opening::new(GroupId::new(3), log_options("other"), Timestamp::ZERO));
+        assert_eq!(take_all(&mut queue), ["open other"]);
+        queue.returned(left);
+        assert_eq!(take_all(&mut queue), ["remove /g"]);
+        queue.removed(Path::new("/g"));
+        assert_eq!(take_all(&mut queue), ["open g"]);
+    }
+
+    #[test]
+    fn the_logs_of_restarted_consumers_are_opened_last() {
+        let (mut queue, mut consumer) = (WorkQueue::default(), log_options("consumer"));
+        consumer.was_member = true;
+        consumer.metadata.insert("type", "consumer");
+        for (id, options) in [(1, consumer), (2, log_options("stream"))] {
+            queue.push_opening(Opening::new(GroupId::new(id), options, Timestamp::ZERO));
+        }
+        assert_eq!(take_all(&mut queue), ["open stream", "open consumer"]);
+    }
+}

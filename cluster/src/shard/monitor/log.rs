@@ -1,0 +1,157 @@
+//! Log lines about RAFT groups, and about streams that gain or lose peers.
+//!
+//! Invariant: peers appear by their servers' names, and a stream that has lost its files with its
+//! only peer is an error.
+
+use crate::meta::Change;
+use crate::meta::assignment::StreamAssignment;
+use crate::meta::convergence::Asset;
+use crate::meta::nodes::Nodes;
+use crate::raft::Notice;
+use crate::raft::types::PeerId;
+use jetstream::config::StorageType;
+use jetstream::shard::{Host, Level};
+
+/// See the module.
+pub(crate) struct ClusterLog<'a> {
+    nodes: &'a Nodes,
+    out: &'a mut dyn Host,
+}
+
+impl<'a> ClusterLog<'a> {
+    pub(crate) fn new(nodes: &'a Nodes, out: &'a mut dyn Host) -> ClusterLog<'a> {
+        ClusterLog { nodes, out }
+    }
+
+    /// Logs the peers that committed changes add to streams and remove from them. Consumers follow their streams.
+    pub(crate) fn peer_changes(self, changes: &[Change]) {
+        let ClusterLog { nodes, out } = self;
+        let without = |peers: &[PeerId], others: &[PeerId]| -> Vec<PeerId> {
+            peers.iter().copied().filter(|peer| !others.contains(peer)).collect()
+        };
+        for change in changes {
+            let Change::Stream(new, Some(old)) = change else { continue };
+            let (before, after) = (&old.group.peers, &new.group.peers);
+            let (added, removed) = (without(after, before), without(before, after));
+            for (verb, peers) in [("added", &added), ("removed", &removed)] {
+                if !peers.is_empty() {
+                    let (stream, peers) = (label(new), nodes.names(peers));
+                    out.log(Level::Info, &format!("JetStream {stream} {verb} peers: {peers}"));
+                }
+            }
+            if !removed.is_empty() && removed == *before {
+                let text = format!(
+                    "JetStream {} is re-created EMPTY on {}: its messages were only on {}",
+                    label(new),
+                    nodes.names(after),
+                    nodes.names(before),
+                );
+                out.log(Level::Error, &text);
+            }
+        }
+    }
+
+    /// Logs that `server` has started without the messages of a stream of which it has the only replica.
+    pub(crate) fn recreated(self, stream: &StreamAssignment, server: &str) {
+        let (level, why) = match stream.stream.config.storage {
+            StorageType::File => (Level::Error, "its files are missing"),
+            StorageType::Memory => (Level::Warn, "it was in memory"),
+        };
+        let stream = label(stream);
+        let text = format!(
+            "JetStream {stream} is re-created EMPTY on {server}: {why}, and it has no other replica"
+        );
+        self.out.log(level, &text);
+    }
+
+    /// Logs a notice of a group, which replicates `asset` unless it is the meta group.
+    pub(crate) fn notice(self, group: &str, asset: Option<&Asset>, notice: &Notice) {
+        let ClusterLog { nodes, out } = self;
+        let names = |peers: &[PeerId]| nodes.names(peers);
+        let (level, text) = match notice {
+            Notice::SameId => (
+                Level::Error,
+                "another server has this server's name: names must differ".to_owned(),
+            ),
+            Notice::Diverged { at, leader } => {
+                let leader = names(leader.as_slice());
+                let text = format!(
+                    "the log of leader {leader} lacks entries that were confirmed (at {at:?}): nothing is taken from it"
+                );
+                (Level::Error, text)
+            }
+            Notice::ElectedWithout(peers) => {
+                let text = format!(
+                    "elected with damaged logs and without the removed {}; what only they still had is lost",
+                    names(peers)
+                );
+                (Level::Warn, text)
+            }
+            Notice::WaitsFor(peers) if peers.is_empty() => {
+                (Level::Info, "waits for the other servers of the cluster".to_owned())
+            }
+            Notice::WaitsFor(peers) => {
+                let text = format!(
+                    "the log is damaged, and the group has no leader until it hears from {}; \
+                     remove the servers that are lost for good",
+                    names(peers)
+                );
+                (Level::Warn, text)
+            }
+            Notice::Sound => {
+                (Level::Info, "the log is up to date, and this server votes in full".to_owned())
+            }
+            // A server may have thousands of consumers, and each lacks a few entries after a restart.
+            Notice::CaughtUp(_) if asset.is_some_and(|asset| asset.consumer.is_some()) => return,
+            Notice::CaughtUp(index) => {
+                (Level::Info, format!("caught up with its leader at entry {}", index.0))
+            }
+            Notice::LostQuorum => (Level::Warn, "lost quorum, stepped down".to_owned()),
+            Notice::Overrun => {
+                let text = "more is agreed on than can be applied: waits until that has changed";
+                (Level::Warn, text.to_owned())
+            }
+            Notice::ImpossibleTerm(term) => {
+                (Level::Warn, format!("a message claims the impossible term {}", term.0))
+            }
+        };
+        let asset = asset.map(|asset| format!("{asset}: ")).unwrap_or_default();
+        out.log(level, &format!("RAFT [{group}] {asset}{text}"));
+    }
+}
+
+fn label(stream: &StreamAssignment) -> String {
+    format!("stream '{} > {}'", stream.account(), stream.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::nodes::Node;
+    use crate::meta::nodes::peer_id;
+    use crate::shard::tests::fixtures::{Recorder, stream};
+
+    fn lines(before: &[&str], after: &[&str]) -> Vec<String> {
+        let (mut nodes, mut out) = (Nodes::default(), Recorder::default());
+        let mut on = |servers: &[&str]| {
+            let mut assignment = stream("S");
+            for name in servers {
+                nodes.insert(Node { name: (*name).to_owned(), ..Node::default() });
+                assignment.group.peers.push(peer_id(name));
+            }
+            assignment.into()
+        };
+        let change = Change::Stream(on(after), Some(on(before)));
+        ClusterLog::new(&nodes, &mut out).peer_changes(&[change]);
+        out.log
+    }
+
+    #[test]
+    fn only_a_stream_that_keeps_none_of_its_peers_is_reported_as_empty() {
+        assert!(lines(&["a"], &["a"]).is_empty());
+        let moved = lines(&["a", "b"], &["b", "c"]);
+        assert!(moved.len() == 2 && moved[0].contains("'A > S' added peers: c"), "{moved:?}");
+        assert!(moved[1].contains("removed peers: a"), "{moved:?}");
+        assert!(lines(&["a"], &["c"])[2].contains("is re-created EMPTY on c"));
+    }
+}

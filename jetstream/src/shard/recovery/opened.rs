@@ -1,0 +1,176 @@
+//! Stores that other threads have opened ahead of the engine.
+//!
+//! Invariant: each is handed out once, and only for the account and the configuration that it was
+//! opened with.
+
+use super::files::{Files, FoundStream, open_consumer, repaired};
+use crate::config::{ConsumerConfig, ConsumerMeta, StreamConfig};
+use crate::consumer::store::ConsumerStore;
+use crate::store::Store;
+use crate::store::error::StoreResult;
+use crate::stream::RecentIds;
+use crate::util::parallel::all_of;
+use crate::util::time::Timestamp;
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+
+/// A stream's store with the configuration it was opened with, and its consumers' stores. These are large and may be
+/// many, so they share one allocation, which leaves no holes in the heap when it is freed.
+struct OpenedStream {
+    account: String,
+    config: StreamConfig,
+    store: Option<StoreResult<Box<dyn Store>>>,
+    ids: Option<Box<RecentIds>>,
+    consumers: HashMap<String, ConsumerStore>,
+}
+
+/// Stores that were opened ahead of the engine, by stream. A store that is missing here, or was opened with a different
+/// configuration, is opened when it is needed.
+#[derive(Default)]
+pub(crate) struct Opened(BTreeMap<String, OpenedStream>);
+
+impl Opened {
+    /// Reads these stream directories of an account, and opens the streams that can run as they are, each with its
+    /// consumers. The caller opens any other stream itself, and gets the error then.
+    pub(crate) fn together(
+        files: &Files,
+        account: &str,
+        dirs: &[PathBuf],
+        now: Timestamp,
+    ) -> (Vec<Result<FoundStream, String>>, Opened) {
+        let mut found = all_of(files.parallel_for(), dirs, |dir| files.find_stream(account, dir));
+        let listed = all_of(files.parallel_for(), dirs, |dir| files.consumer_dirs(dir));
+        let places: Vec<(usize, PathBuf)> = listed
+            .into_iter()
+            .enumerate()
+            .flat_map(|(at, l)| l.into_iter().map(move |d| (at, d)))
+            .collect();
+        let consumers = all_of(files.parallel_for(), &places, |(at, dir)| match &found[*at] {
+            Ok(stream) => Some(files.find_consumer(account, &stream.meta.config.name, dir)),
+            Err(_) => None,
+        });
+        for ((at, _), consumer) in places.iter().zip(consumers) {
+            if let (Ok(stream), Some(consumer)) = (&mut found[*at], consumer) {
+                stream.consumers.push(consumer);
+            }
+        }
+        let runnable: Vec<&FoundStream> = found
+            .iter()
+            .zip(dirs)
+            .filter_map(|(found, dir)| found.as_ref().ok().filter(|found| found.can_run(dir)))
+            .collect();
+        let stores = all_of(files.parallel_for(), &runnable, |stream| {
+            let config = repaired(stream.meta.config.clone());
+            let mut store = files.open_store(account, &config, stream.meta.created, now);
+            let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+            (config, store, ids)
+        });
+        let mut opened = BTreeMap::new();
+        let mut consumers = Vec::new();
+        for (stream, (config, store, ids)) in runnable.into_iter().zip(stores) {
+            let directory = files.consumer_directory(account, &config);
+            for meta in stream.consumers.iter().flatten().map(|consumer| &consumer.meta) {
+                consumers.push((directory.clone(), config.storage, meta));
+            }
+            let account = account.to_owned();
+            let count = stream.consumers.len();
+            let stream = OpenedStream {
+                account,
+                config,
+                store: Some(store),
+                ids,
+                consumers: HashMap::with_capacity(count),
+            };
+            opened.insert(stream.config.name.clone(), stream);
+        }
+        let stores = all_of(files.parallel_for(), &consumers, |(directory, storage, meta)| {
+            let ConsumerMeta { created, name, config } = meta;
+            open_consumer(directory, *storage, name, *created, config.clone()).ok()
+        });
+        for ((directory, _, meta), store) in consumers.into_iter().zip(stores) {
+            if let (Some(stream), Some(store)) = (opened.get_mut(&directory.stream), store) {
+                stream.consumers.insert(meta.name.clone(), store);
+            }
+        }
+        (found, Opened(opened))
+    }
+
+    /// Consumers of one stream.
+    pub(crate) fn consumers(
+        account: &str,
+        config: &StreamConfig,
+        stores: Vec<ConsumerStore>,
+    ) -> Opened {
+        let by_name = stores.into_iter().map(|store| (store.config().name.clone(), store));
+        let stream = OpenedStream {
+            account: account.to_owned(),
+            config: config.clone(),
+            store: None,
+            ids: None,
+            consumers: by_name.collect(),
+        };
+        Opened(BTreeMap::from([(config.name.clone(), stream)]))
+    }
+
+    /// The store of one stream.
+    pub(crate) fn stream(
+        account: &str,
+        config: StreamConfig,
+        mut store: StoreResult<Box<dyn Store>>,
+        now: Timestamp,
+    ) -> Opened {
+        let ids = store.as_mut().ok().and_then(|store| RecentIds::of(&mut **store, now));
+        let (name, account) = (config.name.clone(), account.to_owned());
+        let stream =
+            OpenedStream { account, config, store: Some(store), ids, consumers: HashMap::new() };
+        Opened(BTreeMap::from([(name, stream)]))
+    }
+
+    fn of(&mut self, account: &str, stream: &str) -> Option<&mut OpenedStream> {
+        self.0.get_mut(stream).filter(|opened| opened.account == account)
+    }
+
+    /// The store of a stream.
+    pub(crate) fn take_stream(
+        &mut self,
+        account: &str,
+        config: &StreamConfig,
+    ) -> Option<StoreResult<Box<dyn Store>>> {
+        let opened = self.of(account, &config.name)?;
+        if opened.config == *config { opened.store.take() } else { None }
+    }
+
+    /// The recent message ids of a stream, if they were read with its store.
+    pub(crate) fn take_ids(&mut self, account: &str, stream: &str) -> Option<Box<RecentIds>> {
+        self.of(account, stream)?.ids.take()
+    }
+
+    /// The store of a consumer.
+    pub(crate) fn take_consumer(
+        &mut self,
+        account: &str,
+        stream: &str,
+        name: &str,
+        config: &ConsumerConfig,
+    ) -> Option<ConsumerStore> {
+        let store = self.of(account, stream)?.consumers.remove(name)?;
+        (store.config() == config).then_some(store)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::error::StoreError;
+
+    #[test]
+    fn a_store_is_handed_out_once_and_only_as_it_was_opened() {
+        let config = StreamConfig { name: "S".to_owned(), ..StreamConfig::default() };
+        let mut opened =
+            Opened::stream("A", config.clone(), Err(StoreError::Closed), Timestamp::ZERO);
+        assert!(opened.take_stream("B", &config).is_none());
+        assert!(opened.take_stream("A", &StreamConfig { max_msgs: 7, ..config.clone() }).is_none());
+        assert!(opened.take_stream("A", &config).is_some());
+        assert!(opened.take_stream("A", &config).is_none());
+    }
+}

@@ -1,0 +1,83 @@
+//! What a store knows of its index files.
+//!
+//! Invariant: it has the last checksum of the index file on the disk, and of each older one that a
+//! crash may bring back. A record with such a checksum must not be written again: recovery would
+//! take it for the end of the block that the index describes.
+
+use super::record::Checksum;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct IndexState {
+    is_on_disk: bool,
+    /// Oldest first.
+    tails: Vec<Checksum>,
+    is_stale: bool,
+}
+
+impl IndexState {
+    pub(super) fn is_on_disk(&self) -> bool {
+        self.is_on_disk
+    }
+
+    /// Whether the store has changed since the file was written.
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    pub(super) fn mark_stale(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// The checksums of the last records that index files name.
+    pub(super) fn tails(&self) -> &[Checksum] {
+        &self.tails
+    }
+
+    /// Records a file that was read, or is about to be written.
+    pub(super) fn add_tail(&mut self, tail: Checksum) {
+        self.tails.push(tail);
+    }
+
+    pub(super) fn found(&mut self) {
+        self.is_on_disk = true;
+    }
+
+    pub(super) fn written(&mut self) {
+        (self.is_on_disk, self.is_stale) = (true, false);
+    }
+
+    pub(super) fn removed(&mut self) {
+        self.is_stale |= std::mem::take(&mut self.is_on_disk);
+    }
+
+    /// How many removed or replaced files a crash could bring back before the next directory sync.
+    pub(super) fn replaced(&self) -> usize {
+        self.tails.len().saturating_sub(usize::from(self.is_on_disk))
+    }
+
+    /// A directory sync has ended, at whose start that many were [`replaced`](Self::replaced).
+    pub(super) fn forget(&mut self, replaced: usize) {
+        self.tails.drain(..replaced.min(self.tails.len()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tail_is_kept_until_a_sync_that_began_after_its_file_was_gone() {
+        let mut index = IndexState::default();
+        for tail in [[1; 8], [2; 8]] {
+            index.add_tail(tail);
+            index.written();
+        }
+        let at_start = index.replaced();
+        index.removed();
+        index.forget(at_start);
+        assert!(index.tails() == [[2; 8]] && index.is_stale());
+        index.forget(index.replaced());
+        assert!(index.tails().is_empty());
+    }
+}
